@@ -8,9 +8,7 @@ pub(crate) mod rebalance;
 mod classes;
 mod goals;
 
-use dfs_proto::control::{ChunkHeat, HeatDetail};
-use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::units::{Micros, Timespec};
+use dfs_proto::ids::ChunkId;
 
 use self::goals::ChangedGoals;
 use self::load::LoadPolicy;
@@ -35,6 +33,10 @@ impl Balancing {
         &self.load
     }
 
+    pub(crate) fn load_mut(&mut self) -> &mut LoadPolicy {
+        &mut self.load
+    }
+
     pub(crate) fn rebalance(&self) -> &Rebalancer {
         &self.rebalance
     }
@@ -43,29 +45,9 @@ impl Balancing {
         &self.goals
     }
 
-    /// Stores the chunk loads of a server's heartbeat.
-    pub(crate) fn note_chunk_loads(
-        &mut self,
-        server: ServerNum,
-        hot: &[ChunkHeat],
-        details: &[HeatDetail],
-        now: Micros,
-    ) {
-        self.load.store_report(server, hot, details, now);
-    }
-
-    /// Records that a chunk has replicas above its goal because of its load.
-    pub(crate) fn note_raised(&mut self, chunk: ChunkId) {
-        self.load.is_above(chunk);
-    }
-
     /// Takes bytes from the replication budget. Returns false if it has too few.
     pub(crate) fn try_spend(&mut self, bytes: u64) -> bool {
         self.load.try_spend(bytes)
-    }
-
-    pub(crate) fn note(&mut self, chunk: ChunkId, wall: Timespec, what: String) {
-        self.load.note(chunk, wall, what);
     }
 
     /// Selects the goal changes that the new pass of the chunk scan looks for.

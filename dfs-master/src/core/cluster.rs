@@ -22,6 +22,7 @@ pub(crate) mod heartbeat;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::control::ServerEvent;
 use dfs_proto::ids::{LogIndex, ServerNum, Term};
 use dfs_proto::units::Micros;
 
@@ -51,7 +52,7 @@ pub(crate) enum LargePath {
 }
 
 /// The leader's view of the chunk servers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Cluster {
     servers: LiveServers,
     large_above: usize,
@@ -86,20 +87,8 @@ impl Cluster {
             servers,
             large_above: config.large_above,
             sample_draws_max: config.sample_draws_max,
-            large_paths: Default::default(),
-            usual_latency: UsualLatency::default(),
-            candidates: Vec::new(),
-            topology: Topology::default(),
-            labels_epoch: None,
-            memos: Memos::default(),
-            visits: Cell::new(0),
-            session_ends: SessionEnds::default(),
             rng: Rng(config.seed ^ term.0),
-            maintenance: BTreeMap::new(),
-            removals: BTreeSet::new(),
-            latency: BTreeMap::new(),
-            census: Census::default(),
-            log_mirrors: LogMirrors::default(),
+            ..Cluster::default()
         }
     }
 
@@ -133,12 +122,7 @@ impl Cluster {
     }
 
     /// Queues an event for a server, to be sent once record `index` is durable.
-    pub(crate) fn queue_event(
-        &mut self,
-        server: ServerNum,
-        index: LogIndex,
-        event: dfs_proto::control::ServerEvent,
-    ) {
+    pub(crate) fn queue_event(&mut self, server: ServerNum, index: LogIndex, event: ServerEvent) {
         self.servers.queue_event(server, index, event);
     }
 }

@@ -17,7 +17,7 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use self::jobs::{Job, Kind};
+use self::jobs::{Failed, Job, Kind};
 pub(crate) use self::plan::Task;
 use crate::core::Core;
 use crate::core::replication::context;
@@ -42,8 +42,8 @@ pub(crate) struct Coding {
     failures: BTreeMap<ChunkId, Failure>,
     /// Chunks to examine again at these times.
     retries: BTreeSet<(Micros, ChunkId)>,
-    /// Reserved fragments whose `Discard` is proposed.
-    discarding: BTreeSet<ChunkId>,
+    /// A `Discard` of reserved fragments is proposed.
+    is_discarding: bool,
 }
 
 /// The last of a chunk's consecutive failed jobs.
@@ -78,27 +78,22 @@ impl Coding {
         self.failures.remove(&chunk);
     }
 
+    fn take_job_if(&mut self, chunk: ChunkId, is_meant: impl Fn(&Job) -> bool) -> Option<Job> {
+        self.jobs.get(&chunk).is_some_and(is_meant).then(|| self.jobs.remove(&chunk))?
+    }
+
     fn retry_at(&mut self, chunk: ChunkId, at: Micros) {
         if self.retries.len() < QUEUED_MAX {
             self.retries.insert((at, chunk));
         }
     }
 
-    fn note_failure(
-        &mut self,
-        chunk: ChunkId,
-        (kind, server): (Kind, Option<ServerNum>),
-        status: Status,
-        now: Micros,
-    ) {
+    fn note_failure(&mut self, chunk: ChunkId, kind: Kind, (status, server): Failed, now: Micros) {
         if self.failures.len() >= QUEUED_MAX {
             self.failures.pop_first();
         }
-        let tries = self
-            .failures
-            .get(&chunk)
-            .filter(|failure| failure.kind == kind)
-            .map_or(1, |failure| failure.tries.saturating_add(1));
+        let last = self.failures.get(&chunk).filter(|failure| failure.kind == kind);
+        let tries = last.map_or(1, |failure| failure.tries.saturating_add(1));
         let until = now.plus_ms((RETRY_MIN_MS << (tries - 1).min(16)).min(RETRY_MAX_MS));
         self.failures.insert(chunk, Failure { kind, tries, until, status, server });
         self.retry_at(chunk, until);
@@ -112,13 +107,8 @@ impl Core {
             return;
         }
         self.replication.expire_departures(context!(self));
-        self.coding
-            .jobs
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|chunk| self.advance_job(chunk));
+        let running: Vec<ChunkId> = self.coding.jobs.keys().copied().collect();
+        running.into_iter().for_each(|chunk| self.advance_job(chunk));
         self.discard_unused_fragments();
         while let Some(&(at, chunk)) = self.coding.retries.first().filter(|(at, _)| *at <= self.now.mono) {
             self.coding.retries.remove(&(at, chunk));
@@ -183,23 +173,16 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.coding.is_running(chunk)) else {
             return Start::Impossible;
         };
-        let pause = self
-            .coding
-            .failures
-            .get(&chunk)
-            .filter(|failure| self.now.mono < failure.until)
-            .map(|failure| failure.kind);
+        let failure = self.coding.failures.get(&chunk).filter(|failure| self.now.mono < failure.until);
+        let pause = failure.map(|failure| failure.kind);
         // Only a failed repair delays the next repair, which comes after the dropping of lost replicas.
         let is_due = |task: &Task| match task {
             Task::DropReplicas(_) => true,
             Task::Repair { .. } => pause != Some(Kind::Repair),
             _ => pause.is_none(),
         };
-        let mut starts = self
-            .tasks(chunk, &meta)
-            .into_iter()
-            .filter(is_due)
-            .map(|task| self.start_task(chunk, &meta, task));
+        let due = self.tasks(chunk, &meta).into_iter().filter(is_due);
+        let mut starts = due.map(|task| self.start_task(chunk, &meta, task));
         starts.find(|start| *start != Start::Impossible).unwrap_or(Start::Impossible)
     }
 }

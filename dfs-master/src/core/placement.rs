@@ -166,7 +166,7 @@ pub fn with_spare_space(cluster: &[Candidate]) -> Vec<ServerNum> {
 }
 
 /// The splitmix64 generator, whose period covers every seed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Rng(pub u64);
 
 impl Rng {
@@ -189,21 +189,9 @@ impl Rng {
 /// other and from `holders`, as far as possible. The first is the primary. Uses stalled servers only if there are too
 /// few others.
 ///
-/// # Errors
-/// If fewer than `least` servers are available.
-pub fn choose(
-    cluster: &[Candidate],
-    holders: &[ServerNum],
-    want: usize,
-    least: usize,
-    rng: &mut Rng,
-) -> Result<Vec<ServerNum>, NoTarget> {
-    choose_after(cluster.iter(), holders, &[], None, want, least, rng)
-}
-
-/// Like [`choose`], for a chunk whose predecessors in the file are on the servers `before`, nearest first. It prefers the
-/// least recently used servers, so that readers of a large file can use all servers at once. Among servers in equally
-/// good failure domains, it prefers those of the `wish`.
+/// The chunk's predecessors in the file are on the servers `before`, nearest first. It prefers the least recently used
+/// servers, so that readers of a large file can use all servers at once. Among servers in equally good failure domains, it
+/// prefers those of the `wish`.
 ///
 /// # Errors
 /// If fewer than `least` servers are available.
@@ -220,8 +208,7 @@ pub fn choose_after<'a>(
     let up = cluster.clone().filter(|candidate| !holders.contains(&candidate.server));
     let mut taken: Vec<&Candidate> =
         cluster.clone().filter(|candidate| holders.contains(&candidate.server)).collect();
-    let mut left: Vec<&Candidate> =
-        cluster.clone().filter(|c| c.has_space() && !holders.contains(&c.server)).collect();
+    let mut left: Vec<&Candidate> = up.clone().filter(|candidate| candidate.has_space()).collect();
     if left.iter().filter(|candidate| !candidate.stalled).count() >= least.max(1) {
         left.retain(|candidate| !candidate.stalled);
     }
@@ -229,7 +216,7 @@ pub fn choose_after<'a>(
     while chosen.len() < want {
         let Some(best) = left.iter().map(|candidate| candidate.rank(&taken, wish)).min() else { break };
         let mut equals: Vec<usize> =
-            left.iter().enumerate().filter(|(_, c)| c.rank(&taken, wish) == best).map(|(at, _)| at).collect();
+            (0..left.len()).filter(|at| left[*at].rank(&taken, wish) == best).collect();
         if !before.is_empty() {
             let avoided = chosen.first().map(|primary| recent_partners(*primary, before, want));
             keep_least_recent(&mut equals, &left, before, &avoided.unwrap_or_default());
@@ -367,6 +354,16 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+
+    fn choose(
+        cluster: &[Candidate],
+        holders: &[ServerNum],
+        want: usize,
+        least: usize,
+        rng: &mut Rng,
+    ) -> Result<Vec<ServerNum>, NoTarget> {
+        choose_after(cluster.iter(), holders, &[], None, want, least, rng)
+    }
 
     fn server(num: u16, rack: &str, host: &str) -> Candidate {
         Candidate {

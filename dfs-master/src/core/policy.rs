@@ -9,7 +9,7 @@
 //! - No decision leaves a chunk with fewer members than its goal, or gives it more than its upper bound.
 //! - No chunk reverses direction twice within a cooldown.
 //!
-//! Usage, once a second: call [`observe`] for every chunk in the view, then [`decide`], then [`Memory::changed`] for
+//! Usage, once a second: call [`observe_load`] for every chunk in the view, then [`decide`], then [`Memory::changed`] for
 //! every chunk that is acted on. Deduct the bytes of the copies from the token bucket.
 
 mod budget;
@@ -27,7 +27,6 @@ mod record;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
@@ -38,7 +37,7 @@ use crate::core::placement::Site;
 
 pub use budget::{Baseline, Pace, TokenBucket, is_disturbed};
 pub(super) use memory::left_permille;
-pub use memory::{Memory, Seconds, observe, observe_load};
+pub use memory::{Memory, Seconds, observe_load};
 pub(super) use raise::target;
 pub use reason::{Held, Lack, Reason};
 pub use record::{ChunkSeen, LoadSecond, Rest};
@@ -98,15 +97,6 @@ impl CostRate {
     }
 }
 
-impl fmt::Display for CostRate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            milli @ 1..10_000 if milli % 1000 != 0 => write!(f, "{}.{}/s", milli / 1000, milli % 1000 / 100),
-            milli => write!(f, "{}/s", milli / 1000),
-        }
-    }
-}
-
 /// The latest view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct View {
@@ -119,16 +109,19 @@ pub struct View {
     pub budget_bytes: u64,
 }
 
-/// A chunk and its load.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// A chunk and its load. The load log stores it under these field names.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkView {
     pub chunk: ChunkId,
     /// The bytes that one copy transfers.
     pub bytes: u64,
     /// Summed over its replicas, as is `write`.
+    #[serde(default, rename = "read_milli")]
     pub read: CostRate,
+    #[serde(default, rename = "write_milli")]
     pub write: CostRate,
     /// Its members; the first is the primary.
+    #[serde(rename = "on")]
     pub replicas: Vec<ServerNum>,
     pub goal: usize,
     /// The limit from its directory, if there is one. The cluster's limit also applies.
@@ -138,7 +131,9 @@ pub struct ChunkView {
     /// It is finalized. Only the load log uses this.
     pub closed: bool,
     pub under_way: Option<UnderWay>,
+    #[serde(skip)]
     pub memory: Memory,
+    #[serde(flatten)]
     pub profile: Profile,
     /// If its readers appear to be reading it once: the bytes that they have left, in total.
     pub remaining_bytes: Option<u64>,
@@ -153,10 +148,12 @@ impl ChunkView {
 }
 
 /// The properties of a chunk that its thresholds depend on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Profile {
+    #[serde(default, rename = "request_bytes")]
     pub request_size: RequestSize,
     /// The lowest read capacity among its holders, if reads have saturated one below its link's capacity.
+    #[serde(rename = "holder_capacity_milli")]
     pub holder_capacity: Option<CostRate>,
 }
 

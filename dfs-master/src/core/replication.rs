@@ -32,8 +32,8 @@ mod conflicts;
 mod crash_losses;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
-use dfs_proto::chunk::Lane;
 use dfs_proto::ids::{ChunkId, ConfigNum, Ino, LogIndex, ServerNum};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Micros;
@@ -49,8 +49,6 @@ use self::finalize::Finalizer;
 use self::fragments::Pieces;
 use self::gc::Gc;
 use self::intents::Intents;
-use self::layouts::Departures;
-use self::maintenance::AwaitedReturns;
 use self::read_only::ReadOnly;
 use self::recovery::Recovery;
 use self::remove_member::Removals;
@@ -62,14 +60,18 @@ use crate::core::state::table::CowTable;
 
 pub(crate) use self::view::{Context, ReplicaView, context};
 
-/// Removes all entries of a chunk from a table that is keyed by member.
-fn remove_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
-    let range = (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX));
-    let keys: Vec<_> = table.range(range).map(|(key, _)| *key).collect();
-    for key in keys {
-        table.remove(&key);
-    }
+/// Returns the keys of a chunk's entries in a table that is keyed by member.
+fn keys_of_chunk(chunk: ChunkId) -> RangeInclusive<(ChunkId, ServerNum)> {
+    (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX))
 }
+
+/// Removes all entries of a chunk from such a table.
+fn remove_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
+    table.extract_if(keys_of_chunk(chunk), |_, _| true).for_each(drop);
+}
+
+/// The chunks for which each server gets a request.
+type ByServer = BTreeMap<ServerNum, Vec<ChunkId>>;
 
 /// A change of a chunk's replicas that the dispatcher passes on to the balancing folder. `meta` is the chunk afterwards.
 #[derive(Clone, Copy, Debug)]
@@ -103,12 +105,15 @@ pub(crate) struct Replication {
     backlogs: repair_progress::Backlogs,
     removals: Removals,
     intents: Intents,
-    maintenance: AwaitedReturns,
+    /// Members that were excluded during their maintenance. Their replicas still count towards the goal, so they are
+    /// not re-replicated. A new leader does not know of them, and re-replicates.
+    awaited_returns: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
     finalizer: Finalizer,
     backrefs: Backrefs,
     gc: Gc,
     pieces: Pieces,
-    departures: Departures,
+    /// When each coded chunk last lost a replica, for as long as that one may serve.
+    departures: BTreeMap<ChunkId, Micros>,
     /// The configurations that coded chunks had reached in records which a restored log lacks.
     lost_configs: BTreeMap<ChunkId, ConfigNum>,
     comparisons: Comparisons,
@@ -135,11 +140,6 @@ impl Replication {
         self.gc.age(now, applied, delay_ms);
     }
 
-    /// Drops the requests for reports from a server that has registered again or completed its inventory.
-    pub(crate) fn clear_reports(&mut self, server: ServerNum) {
-        self.reports.clear_server(server);
-    }
-
     /// Drops all state of a chunk, except its pending deletions.
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.confirmed.remove_chunk(chunk);
@@ -151,7 +151,7 @@ impl Replication {
         self.backfills.remove_chunk(chunk);
         self.removals.remove_chunk(chunk);
         self.intents.remove_chunk(chunk);
-        self.maintenance.remove_chunk(chunk);
+        self.awaited_returns.remove(&chunk);
         self.finalizer.remove_chunk(chunk);
         self.pieces.remove_chunk(chunk);
         self.lost_configs.remove(&chunk);
@@ -174,8 +174,16 @@ impl Replication {
         &self.backfills
     }
 
+    pub(crate) fn backfills_mut(&mut self) -> &mut Backfills {
+        &mut self.backfills
+    }
+
     pub(crate) fn removals(&self) -> &Removals {
         &self.removals
+    }
+
+    pub(crate) fn removals_mut(&mut self) -> &mut Removals {
+        &mut self.removals
     }
 
     pub(crate) fn intents(&self) -> &Intents {
@@ -204,48 +212,8 @@ impl Replication {
     }
 
     /// Counts a backfill whose learner is about to be proposed.
-    pub(crate) fn track_backfill(
-        &mut self,
-        chunk: ChunkId,
-        source: ServerNum,
-        target: ServerNum,
-        now: Micros,
-    ) {
-        self.backfills.begin(chunk, source, target, now);
-    }
-
-    /// Like [`Self::track_backfill`], for a raise.
-    pub(crate) fn track_raise(
-        &mut self,
-        part: (ChunkId, Option<Lane>),
-        source: ServerNum,
-        target: ServerNum,
-        now: Micros,
-    ) {
-        self.backfills.begin_for_load(part, source, target, now);
-    }
-
-    /// Counts a coding job's builds on these servers towards the limits of backfills.
-    pub(crate) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
-        self.backfills.begin_builds(chunk, servers);
-    }
-
-    pub(crate) fn pause_conversions(&mut self, servers: &[ServerNum], until: Micros) {
-        self.backfills.pause_conversions(servers, until);
-    }
-
-    pub(crate) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
-        self.backfills.end_builds(chunk, servers);
-    }
-
-    /// Queues a member for graceful removal.
-    pub(crate) fn request_removal(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.removals.want(chunk, server);
-    }
-
-    /// Makes the chunk's next recovery replace its unrecoverable blocks with zeros.
-    pub(crate) fn zero_bad_blocks(&mut self, chunk: ChunkId) {
-        self.recovery.zero_bad_blocks(chunk);
+    pub(crate) fn track_backfill(&mut self, chunk: ChunkId, from: ServerNum, to: ServerNum, now: Micros) {
+        self.backfills.begin(chunk, from, to, now);
     }
 
     /// Caches an inode's name for back-references.
@@ -254,7 +222,7 @@ impl Replication {
     }
 
     /// Returns whether the chunk has a recovery or a backfill in progress.
-    fn is_reconfiguring(&self, chunk: ChunkId) -> bool {
+    pub(crate) fn is_reconfiguring(&self, chunk: ChunkId) -> bool {
         self.recovery.is_running(chunk) || self.backfills.is_running(chunk)
     }
 }

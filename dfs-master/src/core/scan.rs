@@ -12,6 +12,7 @@ mod lost;
 mod open;
 
 use std::collections::BTreeSet;
+use std::mem::take;
 
 use dfs_proto::admin::ServerStake;
 use dfs_proto::ids::{ChunkId, DiskId, ServerNum};
@@ -87,20 +88,21 @@ struct FullPass {
 
 /// The action that a chunk needs.
 enum Need {
+    /// Reconfigure it, because a member is lost, unconfirmed or in maintenance.
     Recovery,
+    /// Finalize it once it has been idle for long enough.
     Finalize,
-    Repair {
-        urgent: bool,
-    },
+    /// Add a replica. `urgent`: it has too few members to be written.
+    Repair { urgent: bool },
+    /// Take over this learner from a previous leader.
     Learner(ServerNum),
     /// Drop this learner, because the goal was lowered.
     DropLearner(ServerNum),
     /// Remove this member.
     Leave(ServerNum),
-    /// Reconfigure, because a member is in maintenance.
-    HandOver,
     /// Drop the chunk, which a previous leader left at a spare index.
     Spare,
+    /// Take over the removal that a previous leader began.
     AdoptRemoval,
     /// Encode or decode it, or replace a fragment.
     Coding,
@@ -115,6 +117,16 @@ impl FullPass {
             self.impacts.resize(at + 1, ServerStake::default());
         }
         &mut self.impacts[at]
+    }
+}
+
+/// Counts the reason why a piece cannot leave a draining server, if no other server can take it.
+fn count_no_target(impact: &mut ServerStake, target: Result<(), NoTarget>) {
+    match target {
+        Ok(()) => {}
+        Err(NoTarget::Servers) => impact.no_server += 1,
+        Err(NoTarget::Space) => impact.no_space += 1,
+        Err(NoTarget::Disks) => impact.no_disk += 1,
     }
 }
 
@@ -135,12 +147,8 @@ impl Core {
             }
             self.cluster.scan_started();
             self.balancing.begin_scan_pass();
-            self.scan.full = FullPass {
-                cursor: Some(ChunkId(0)),
-                next: now,
-                disks: self.disks_in_service(),
-                ..FullPass::default()
-            };
+            let disks = self.disks_in_service();
+            self.scan.full = FullPass { cursor: Some(ChunkId(0)), next: now, disks, ..FullPass::default() };
         }
         let from = self.scan.full.cursor.unwrap_or_default();
         let mut needs = Vec::new();
@@ -152,7 +160,7 @@ impl Core {
         let idle_up =
             all.filter(|server| takes_nothing(server) && self.cluster.servers().is_up(*server, now)).count();
         let takers = self.cluster.servers().up(now) - idle_up;
-        let mut scan = std::mem::take(&mut self.scan.full);
+        let mut scan = take(&mut self.scan.full);
         let mut open = Vec::new();
         let (mut examined, mut versions, visits_end) = (0, 0, self.cluster.visits_end());
         for (chunk, meta) in self.state.chunks.iter_from(from).take(self.config.scan_slice) {
@@ -174,9 +182,9 @@ impl Core {
                 break;
             }
         }
-        std::mem::take(&mut scan.above).into_iter().for_each(|chunk| self.balancing.note_raised(chunk));
-        let left_over = std::mem::take(&mut scan.left_over);
-        let outdated_backrefs = std::mem::take(&mut scan.outdated_backrefs);
+        take(&mut scan.above).into_iter().for_each(|it| self.balancing.load_mut().note_raised(it));
+        let left_over = take(&mut scan.left_over);
+        let outdated_backrefs = take(&mut scan.outdated_backrefs);
         self.cluster.scan_progressed(scan.surely_below_goal);
         self.scan.full = scan;
         open.into_iter().for_each(|(ino, chunk)| self.presume_write_in_doubt(ino, chunk));
@@ -200,7 +208,7 @@ impl Core {
     /// Returns whether the server has not reached this leader yet, and still has time to.
     fn is_expected(&self, server: ServerNum) -> bool {
         self.cluster.servers().get(server).is_some_and(|live| !live.has_heartbeat)
-            && !self.cluster.is_absent_for(&self.state, server, self.config.repair_delay_ms, self.now.mono)
+            && !self.is_past_repair_delay(server)
     }
 
     fn meet_need(&mut self, chunk: ChunkId, meta: &ChunkMeta, need: Need) {
@@ -215,11 +223,10 @@ impl Core {
                 self.scan.full.busy |= !self.replication.finalizer_mut().schedule(chunk, due);
             }
             Need::Learner(server) => self.adopt_learner(chunk, meta, server),
-            Need::HandOver => self.recover_in_background(chunk, meta),
             Need::Spare => self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk),
             Need::DropLearner(server) => self.drop_learner(chunk, server),
             Need::Leave(server) => self.remove_member(chunk, meta, server),
-            Need::AdoptRemoval => self.replication.adopt_removal(chunk, meta, self.now.mono),
+            Need::AdoptRemoval => self.replication.removals_mut().begin(chunk, meta, self.now.mono),
             Need::Coding => self.replication.offer_for_coding(chunk),
             Need::Move(step) => self.plan_class_move(*step),
         }
@@ -229,7 +236,7 @@ impl Core {
     /// no replica is being moved or shed.
     fn is_healthy(&self) -> bool {
         let stays = |server: ServerNum| {
-            if self.cluster.servers().is_up(server, self.now.mono) {
+            if self.is_up(server) {
                 !self.cluster.is_being_emptied(&self.state, server) && !self.state.is_in_maintenance(server)
             } else {
                 self.state.chunks.replicas_on(server) == 0
@@ -278,22 +285,19 @@ impl Core {
         let urgent = meta.layout.is_below(self.state.min_write(meta));
         let complete = serving == meta.layout.replicas().len();
         if complete && self.replicas().should_hand_over(chunk, meta) {
-            return Some(Need::HandOver);
+            return Some(Need::Recovery);
         }
         if self.replicas().effective_replicas(chunk, meta) < goal.min(takers) {
             return Some(Need::Repair { urgent });
         }
-        if complete && let Some(server) = self.surplus(chunk, meta) {
-            return Some(Need::Leave(server));
+        if !complete {
+            return None;
         }
-        if complete
-            && let Some(need) = self
-                .examine_tasks(chunk, meta, scan)
-                .or_else(|| self.examine_placement(chunk, meta, bytes, scan))
-        {
-            return Some(need);
-        }
-        (complete && self.replicas().is_idle(chunk, meta)).then_some(Need::Finalize)
+        self.surplus(chunk, meta)
+            .map(Need::Leave)
+            .or_else(|| self.examine_tasks(chunk, meta, scan))
+            .or_else(|| self.examine_placement(chunk, meta, bytes, scan))
+            .or_else(|| self.replicas().is_idle(chunk, meta).then_some(Need::Finalize))
     }
 
     /// Collects the chunk if its back-references are outdated or it has unneeded surplus replicas.
@@ -338,12 +342,8 @@ impl Core {
             self.state.chunks.find_member(|it| it == server, ChunkId(0), COMPARED_SLICES * most, most);
         if rest.is_some() {
             let disks = self.disks_in_service();
-            return self
-                .scan
-                .counted_disks
-                .difference(&disks)
-                .all(|(of, ..)| *of == server)
-                .then_some(counted);
+            let mut lost_disks = self.scan.counted_disks.difference(&disks);
+            return lost_disks.all(|(of, ..)| *of == server).then_some(counted);
         }
         let mut pass = FullPass::default();
         for chunk in chunks {
@@ -356,15 +356,12 @@ impl Core {
 
     /// Returns the working disks of the servers that are up and not in maintenance.
     fn disks_in_service(&self) -> DisksInService {
-        let servers = self.cluster.servers().iter().filter(|(server, live)| {
-            live.liveness(self.now.mono) == Liveness::Up && !self.state.is_in_maintenance(*server)
+        let up = self.cluster.servers().iter_up(self.now.mono);
+        let servers = up.filter(|(server, _)| !self.state.is_in_maintenance(*server));
+        let disks = servers.flat_map(|(server, live)| {
+            live.working_disks().map(move |disk| (server, live.incarnation.0, disk.disk))
         });
-        servers
-            .flat_map(|(server, live)| {
-                let working = live.disks.iter().filter(|disk| disk.failed.is_none());
-                working.map(move |disk| (server, live.incarnation.0, disk.disk))
-            })
-            .collect()
+        disks.collect()
     }
 
     /// Adds the chunk to the cluster's totals, and returns its file data without known holes.
@@ -392,6 +389,11 @@ impl Core {
         stored
     }
 
+    /// Counts the `serving` pieces that would remain without `server`. One in maintenance does not count as redundancy.
+    fn count_others(&self, serving: &[ServerNum], server: ServerNum) -> usize {
+        serving.iter().filter(|other| **other != server && !self.state.is_in_maintenance(**other)).count()
+    }
+
     /// Records how much depends on each of the chunk's members.
     fn note_impacts(
         &self,
@@ -402,11 +404,7 @@ impl Core {
         scan: &mut FullPass,
     ) {
         for server in meta.layout.holders() {
-            // A member in maintenance does not count as redundancy.
-            let others = serve
-                .iter()
-                .filter(|other| **other != server && !self.state.is_in_maintenance(**other))
-                .count();
+            let others = self.count_others(serve, server);
             let impact = scan.impact_mut(server);
             impact.bytes += bytes;
             impact.sole += u64::from(others == 0);
@@ -428,18 +426,11 @@ impl Core {
     }
 
     fn end_pass(&mut self) {
-        let now = self.now.mono;
-        let unconfirmed = std::mem::take(&mut self.scan.full.unconfirmed);
-        let began = self.scan.full.next;
-        let layouts = std::mem::take(&mut self.scan.full.layouts);
-        self.cluster.scan_finished(
-            self.scan.full.counts,
-            layouts,
-            std::mem::take(&mut self.scan.full.impacts),
-        );
-        self.scan.counted_disks = std::mem::take(&mut self.scan.full.disks);
+        let (now, pass) = (self.now.mono, &mut self.scan.full);
+        let (began, unconfirmed, offers) = (pass.next, take(&mut pass.unconfirmed), take(&mut pass.offers));
+        self.cluster.scan_finished(pass.counts, take(&mut pass.layouts), take(&mut pass.impacts));
+        self.scan.counted_disks = take(&mut pass.disks);
         self.observe_repair_end(began, unconfirmed.is_empty());
-        let offers = std::mem::take(&mut self.scan.full.offers);
         self.plan_moves(&offers);
         self.scan.full.cursor = None;
         // A pass over many chunks takes long, so the pause grows with it.
@@ -466,17 +457,14 @@ impl Core {
 
     /// Counts the reason why a chunk cannot leave a draining server, if there is one.
     fn note_drain_obstacle(&self, meta: &ChunkMeta, ready: bool, impact: &mut ServerStake) {
-        let holders: Vec<ServerNum> = meta.layout.holders().collect();
         if !ready {
             impact.unready += 1;
         } else if meta.learners.is_empty() && meta.leaving.is_none() {
-            match placement::check_target(self.cluster.visit_candidates(), |to| !holders.contains(&to)) {
-                // The other members meet the goal.
-                _ if meta.layout.is_above(self.state.goal_of(meta)) => {}
-                Ok(()) => {}
-                Err(NoTarget::Servers) => impact.no_server += 1,
-                Err(NoTarget::Space) => impact.no_space += 1,
-                Err(NoTarget::Disks) => impact.no_disk += 1,
+            let target =
+                placement::check_target(self.cluster.visit_candidates(), |to| !meta.layout.is_held_by(to));
+            // With surplus replicas, the other members meet the goal.
+            if !meta.layout.is_above(self.state.goal_of(meta)) {
+                count_no_target(impact, target);
             }
         }
     }

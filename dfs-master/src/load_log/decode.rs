@@ -7,11 +7,9 @@ use dfs_proto::units::{Micros, Timespec};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::line::{Begins, ChunkLine, DecisionLine, Line, VERSION};
-use crate::core::policy::{
-    ChunkView, CostRate, Decision, Kind, Memory, Pace, Profile, ServerView, Thresholds,
-};
-use crate::core::{ChunkSeen, LoadSecond, Rest};
+use super::line::{Begins, DecisionLine, LOAD_FIELDS, Line, VERSION};
+use crate::core::policy::{Decision, Kind, Pace, ServerView, Thresholds};
+use crate::core::{ChunkSeen, LoadSecond};
 
 /// The limit on tracked chunks, so that a crafted log cannot exhaust memory.
 const CHUNKS_MAX: usize = 4_000_000;
@@ -100,11 +98,6 @@ impl Decoder {
         for chunk in &line.gone {
             self.chunks.remove(chunk);
         }
-        let rest = line.rest.map_or(Rest::default(), |rest| Rest {
-            chunks: rest.chunks,
-            read: CostRate(rest.read_milli),
-            write: CostRate(rest.write_milli),
-        });
         let wall = Timespec {
             sec: line.unix_ms.div_euclid(1000),
             nsec: u32::try_from(line.unix_ms.rem_euclid(1000) * 1_000_000).unwrap_or(0),
@@ -118,7 +111,7 @@ impl Decoder {
             pace: self.pace.ok_or(BadLine::Missing("the pace"))?,
             budget_bytes: self.budget_bytes.ok_or(BadLine::Missing("the budget"))?,
             chunks,
-            rest,
+            rest: line.rest.unwrap_or_default(),
             gone: line.gone,
             servers,
             decisions: line.decisions.into_iter().map(decision).collect::<Result<_, _>>()?,
@@ -141,36 +134,17 @@ impl Decoder {
             return Err(BadLine::TooMany);
         }
         let fields = self.chunks.entry(id).or_default();
-        fields.remove("read_milli");
-        fields.remove("write_milli");
+        LOAD_FIELDS.iter().for_each(|field| _ = fields.remove(*field));
         fields.extend(entry);
-        let line: ChunkLine = parse_entry(fields, "chunk", &id.to_string())?;
-        let distinct: BTreeSet<ServerNum> = line.on.iter().copied().collect();
-        if line.on.is_empty() || distinct.len() != line.on.len() {
+        let seen: ChunkSeen = parse_entry(fields, "chunk", &id.to_string())?;
+        let distinct: BTreeSet<ServerNum> = seen.view.replicas.iter().copied().collect();
+        if distinct.is_empty() || distinct.len() != seen.view.replicas.len() {
             return Err(BadLine::Replicas(id));
         }
         if let Some(server) = distinct.into_iter().find(|server| !self.servers.contains_key(server)) {
             return Err(BadLine::NoServer { chunk: id, server });
         }
-        let view = ChunkView {
-            chunk: id,
-            bytes: line.bytes,
-            read: CostRate(line.read_milli),
-            write: CostRate(line.write_milli),
-            replicas: line.on,
-            goal: line.goal,
-            max_replicas: line.max_replicas,
-            written: line.written,
-            closed: line.closed,
-            under_way: line.under_way,
-            memory: Memory::default(),
-            profile: Profile {
-                request_size: line.request_bytes,
-                holder_capacity: line.holder_capacity_milli,
-            },
-            remaining_bytes: line.remaining_bytes,
-        };
-        Ok(ChunkSeen { view, ino: line.inode, index: line.index, held: line.held })
+        Ok(seen)
     }
 }
 

@@ -6,8 +6,8 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::line::{Begins, ChunkLine, DecisionLine, LimitsLine, Line, RestLine, VERSION};
-use crate::core::policy::{Decision, Kind, Limits, Thresholds};
+use super::line::{Begins, DecisionLine, LOAD_FIELDS, LimitsLine, Line, VERSION};
+use crate::core::policy::{Decision, Kind, Limits, ServerView, Thresholds};
 use crate::core::{ChunkSeen, LoadSecond};
 
 /// Encodes the lines of one file. Remembers earlier lines, so that unchanged fields can be omitted.
@@ -29,47 +29,24 @@ impl Encoder {
         for chunk in &second.gone {
             self.chunks.remove(chunk);
         }
-        let limits = limits_line(&second.limits);
-        let pace_permille = second.pace.permille();
-        let rest = second.rest;
+        let Limits { max, min, budget_bytes_per_s, .. } = second.limits;
+        let limits = LimitsLine { max_milli: max.0, min_milli: min.0, budget_bytes_per_s };
+        let server = |it: &ServerView| changed(&mut self.servers, it.server, it, "server", &[]);
+        let chunk = |it: &ChunkSeen| changed(&mut self.chunks, it.view.chunk, it, "chunk", &LOAD_FIELDS);
         let line = Line {
             version: VERSION,
             begins,
-            unix_ms: second
-                .wall
-                .sec
-                .saturating_mul(1000)
-                .saturating_add(i64::from(second.wall.nsec / 1_000_000)),
+            unix_ms: second.unix_ms(),
             at_us: second.at.0,
             lost_seconds,
             policy: if_changed(&mut self.policy, second.thresholds).map(|policy| policy.as_written()),
             limits: if_changed(&mut self.limits, limits),
-            pace_permille: if_changed(&mut self.pace_permille, pace_permille),
+            pace_permille: if_changed(&mut self.pace_permille, second.pace.permille()),
             budget_bytes: if_changed(&mut self.budget_bytes, second.budget_bytes),
-            servers: second
-                .servers
-                .iter()
-                .filter_map(|server| changed(&mut self.servers, server.server, server, "server", &[]))
-                .collect(),
-            chunks: second
-                .chunks
-                .iter()
-                .filter_map(|chunk| {
-                    changed(
-                        &mut self.chunks,
-                        chunk.view.chunk,
-                        &chunk_line(chunk),
-                        "chunk",
-                        &["read_milli", "write_milli"],
-                    )
-                })
-                .collect(),
+            servers: second.servers.iter().filter_map(server).collect(),
+            chunks: second.chunks.iter().filter_map(chunk).collect(),
             gone: second.gone.clone(),
-            rest: (rest.chunks > 0).then_some(RestLine {
-                chunks: rest.chunks,
-                read_milli: rest.read.0,
-                write_milli: rest.write.0,
-            }),
+            rest: Some(second.rest).filter(|rest| rest.chunks > 0),
             decisions: second.decisions.iter().map(decision_line).collect(),
         };
         // Serialising into memory fails only for maps with non-string keys, and a line has none.
@@ -109,33 +86,6 @@ fn changed<K: Ord>(
     fields.insert(name.to_owned(), now.get(name)?.clone());
     *before = now;
     Some(fields)
-}
-
-fn limits_line(limits: &Limits) -> LimitsLine {
-    let Limits { max, min, budget_bytes_per_s, .. } = *limits;
-    LimitsLine { max_milli: max.0, min_milli: min.0, budget_bytes_per_s }
-}
-
-fn chunk_line(seen: &ChunkSeen) -> ChunkLine {
-    let view = &seen.view;
-    ChunkLine {
-        chunk: view.chunk,
-        read_milli: view.read.0,
-        write_milli: view.write.0,
-        inode: seen.ino,
-        index: seen.index,
-        bytes: view.bytes,
-        on: view.replicas.clone(),
-        goal: view.goal,
-        max_replicas: view.max_replicas,
-        written: view.written,
-        closed: view.closed,
-        under_way: view.under_way,
-        held: seen.held.clone(),
-        request_bytes: view.profile.request_size,
-        holder_capacity_milli: view.profile.holder_capacity,
-        remaining_bytes: view.remaining_bytes,
-    }
 }
 
 fn decision_line(decision: &Decision) -> DecisionLine {

@@ -2,15 +2,16 @@
 //! writes are zero.
 
 use dfs_proto::admin::Policy;
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::units::ChunkIndex;
+use dfs_proto::ids::{ChunkId, ServerNum};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::core::policy::{CopyStep, CostRate, Reason, RequestSize, UnderWay};
+use crate::core::policy::{CopyStep, Reason, Rest};
 
 /// The format version. A reader rejects other versions.
 pub const VERSION: u32 = 1;
+/// The fields of a chunk's entry that are zero when omitted.
+pub(super) const LOAD_FIELDS: [&str; 2] = ["read_milli", "write_milli"];
 
 /// The reason why a line is self-contained, so that a reader needs no earlier line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,7 +49,7 @@ pub(super) struct Line {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) gone: Vec<ChunkId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) rest: Option<RestLine>,
+    pub(super) rest: Option<Rest>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) decisions: Vec<DecisionLine>,
 }
@@ -63,36 +64,6 @@ pub(super) struct LimitsLine {
     pub(super) max_milli: u64,
     pub(super) min_milli: u64,
     pub(super) budget_bytes_per_s: u64,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ChunkLine {
-    pub(super) chunk: ChunkId,
-    #[serde(default)]
-    pub(super) read_milli: u64,
-    #[serde(default)]
-    pub(super) write_milli: u64,
-    pub(super) inode: Ino,
-    pub(super) index: ChunkIndex,
-    pub(super) bytes: u64,
-    pub(super) on: Vec<ServerNum>,
-    pub(super) goal: usize,
-    pub(super) max_replicas: Option<usize>,
-    pub(super) written: bool,
-    pub(super) closed: bool,
-    pub(super) under_way: Option<UnderWay>,
-    pub(super) held: Option<String>,
-    #[serde(default)]
-    pub(super) request_bytes: RequestSize,
-    pub(super) holder_capacity_milli: Option<CostRate>,
-    pub(super) remaining_bytes: Option<u64>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct RestLine {
-    pub(super) chunks: u64,
-    pub(super) read_milli: u64,
-    pub(super) write_milli: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -10,11 +10,10 @@ mod diverged;
 mod report;
 mod servers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::admin::Policy;
 use dfs_proto::ids::ChunkId;
-use dfs_proto::units::Micros;
 
 use crate::core::LoadSecond;
 use crate::core::policy::{
@@ -29,7 +28,7 @@ use diverged::{CopyTimes, Diverged};
 use report::ReportBuilder;
 
 /// The state of a replay.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Replay {
     /// The settings that override the recorded ones.
     change: Policy,
@@ -55,15 +54,7 @@ impl Replay {
     /// Creates a replay in which the settings in `change` override the recorded ones.
     #[must_use]
     pub fn new(change: Policy) -> Replay {
-        Replay {
-            change,
-            chunks: BTreeMap::new(),
-            budget: None,
-            pace: Pace::default(),
-            seconds: Seconds::default(),
-            copy_times: CopyTimes::default(),
-            builder: ReportBuilder::default(),
-        }
+        Replay { change, ..Replay::default() }
     }
 
     /// Replays the next second of the log.
@@ -78,20 +69,13 @@ impl Replay {
             self.reset();
         }
         self.ingest(second);
-        for tracked in self.chunks.values_mut() {
-            tracked.advance(second, now);
-        }
+        self.chunks.values_mut().for_each(|tracked| tracked.advance(second));
         let servers = servers::simulate(second, &self.chunks);
         let limits = thresholds.limits(&servers);
         self.chunks.retain(|_, tracked| {
             let (read, replicas) = (tracked.view.read, tracked.replicas().len());
-            tracked.view.memory = observe_load(
-                tracked.view.memory,
-                read,
-                replicas,
-                &limits.for_chunk(tracked.view.profile),
-                now,
-            );
+            let own = limits.for_chunk(tracked.view.profile);
+            tracked.view.memory = observe_load(tracked.view.memory, read, replicas, &own, now);
             // Evict idle chunks by the same rule as the master.
             let idle = read.0 == 0 && tracked.view.write.0 == 0 && tracked.is_stable();
             !(idle && tracked.view.memory.is_evictable(limits.cooldown_ms, now))
@@ -133,14 +117,13 @@ impl Replay {
             (tracked.view.read, tracked.view.write) = (CostRate(0), CostRate(0));
         }
         for seen in &second.chunks {
-            let tracked = self.chunks.entry(seen.view.chunk).or_insert_with(|| Tracked {
-                view: seen.view.clone(),
-                copies: Vec::new(),
-                diverged: None,
-            });
+            let new = || Tracked { view: seen.view.clone(), copies: Vec::new(), diverged: None };
+            let tracked = self.chunks.entry(seen.view.chunk).or_insert_with(new);
             tracked.view = ChunkView { memory: tracked.view.memory, ..seen.view.clone() };
-            let done = tracked.recorded_copies_done(second.at);
-            done.into_iter().for_each(|time| self.copy_times.add(time));
+            let completed = tracked.finish_recorded_copies();
+            if completed > 0 {
+                self.copy_times.add(&tracked.view, completed, second.at);
+            }
         }
     }
 
@@ -172,10 +155,9 @@ impl Replay {
             self.builder.decided(second, decision, self.chunks.get(&decision.chunk));
         }
         for decision in &second.decisions {
-            self.builder.recorded(second, decision, self.chunks.get(&decision.chunk));
+            self.builder.recorded(decision, self.chunks.get(&decision.chunk));
         }
-        let named: std::collections::BTreeSet<ChunkId> =
-            simulated.keys().chain(recorded.keys()).copied().collect();
+        let named: BTreeSet<ChunkId> = simulated.keys().chain(recorded.keys()).copied().collect();
         for chunk in named {
             let (simulated_decision, recorded_decision) =
                 (simulated.get(&chunk).copied(), recorded.get(&chunk).copied());
@@ -212,12 +194,11 @@ impl Tracked {
 
     /// Returns the chunk as the simulated policy sees it.
     fn simulated(&self) -> ChunkView {
-        match &self.diverged {
-            None => self.view.clone(),
-            Some(diverged) => {
-                let replicas = diverged.replicas.clone();
-                ChunkView { replicas, under_way: diverged.under_way(), ..self.view.clone() }
-            }
+        let Some(diverged) = &self.diverged else { return self.view.clone() };
+        ChunkView {
+            replicas: diverged.replicas.clone(),
+            under_way: diverged.under_way(),
+            ..self.view.clone()
         }
     }
 
@@ -227,35 +208,22 @@ impl Tracked {
         self.diverged.is_none() && self.view.under_way.is_none() && self.view.replicas.len() <= goal
     }
 
-    /// Removes the recorded backfills that have become replicas. Returns their timing, if any completed.
-    fn recorded_copies_done(&mut self, now: Micros) -> Option<diverged::CopyTime> {
-        if self.copies.is_empty() {
-            return None;
-        }
-        let all = self.copies.len();
-        let replicas = &self.view.replicas;
-        self.copies.retain(|step| !replicas.contains(&step.target));
-        let completed = all - self.copies.len();
+    /// Removes the recorded backfills that have become replicas, and returns their number.
+    fn finish_recorded_copies(&mut self) -> usize {
+        let completed = self.copies.extract_if(.., |step| self.view.replicas.contains(&step.target)).count();
         if !matches!(self.view.under_way, Some(UnderWay::Raise { .. })) {
             self.copies.clear();
         }
-        (completed > 0).then_some(diverged::CopyTime {
-            chunk: self.view.chunk,
-            bytes: self.view.bytes,
-            completed,
-            now,
-        })
+        completed
     }
 
     /// Advances the simulated replica set by one second.
-    fn advance(&mut self, second: &LoadSecond, now: Micros) {
+    fn advance(&mut self, second: &LoadSecond) {
         let Some(diverged) = &mut self.diverged else { return };
-        diverged.advance(&self.view, second, now);
+        diverged.advance(&self.view, second, second.at);
         let recorded_stable = self.view.under_way.is_none() && self.copies.is_empty();
-        if recorded_stable
-            && diverged.under_way().is_none()
-            && diverged.replicas.len() == self.view.replicas.len()
-        {
+        let is_simulated_stable = diverged.under_way().is_none();
+        if recorded_stable && is_simulated_stable && diverged.replicas.len() == self.view.replicas.len() {
             self.diverged = None;
         }
     }

@@ -19,15 +19,14 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::control::{ChunkHeat, HeatDetail};
+use dfs_proto::control::{ChunkHeat, Heartbeat};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::units::{Micros, Timespec};
+use dfs_proto::units::Micros;
 
 use self::crowds::Crowds;
 use self::heat::{Heat, Reported};
 use self::history::History;
 use self::raises::Raise;
-use self::record::Seen;
 use self::usage::{Pass, Writes};
 use crate::core::Core;
 use crate::core::policy::{
@@ -126,23 +125,17 @@ impl TrackedChunk {
 
 impl LoadPolicy {
     /// Stores the chunk loads of a server's heartbeat.
-    pub(super) fn store_report(
-        &mut self,
-        server: ServerNum,
-        hot: &[ChunkHeat],
-        details: &[HeatDetail],
-        now: Micros,
-    ) {
-        self.crowds.note_report(server, hot, details, now);
+    pub(crate) fn store_report(&mut self, server: ServerNum, heartbeat: &Heartbeat, now: Micros) {
+        self.crowds.note_report(server, heartbeat, now);
         let floor = self.limits.map_or(0, |limits| limits.max.0 / NOTABLE_PARTS);
         let matters = |it: &ChunkHeat| {
             it.read_milli >= floor || self.above.contains(&it.chunk) || self.raises.contains_key(&it.chunk)
         };
-        self.heat.store_report(server, (hot, details), matters, now);
+        self.heat.store_report(server, (&heartbeat.hot, &heartbeat.hot_detail), matters, now);
     }
 
     /// Records that the chunk is above its goal because of its load.
-    pub(super) fn is_above(&mut self, chunk: ChunkId) {
+    pub(crate) fn note_raised(&mut self, chunk: ChunkId) {
         self.above.insert(chunk);
     }
 
@@ -163,11 +156,9 @@ impl LoadPolicy {
 
     /// Takes `bytes` from the token bucket. Returns false if it has too few. Raises come first, once a second.
     pub(super) fn try_spend(&mut self, bytes: u64) -> bool {
-        let enough = self.bucket.is_some_and(|bucket| bucket.bytes() >= bytes);
-        if enough {
-            self.bucket = self.bucket.map(|bucket| bucket.spend(bytes));
-        }
-        enough
+        let Some(bucket) = self.bucket.filter(|bucket| bucket.bytes() >= bytes) else { return false };
+        self.bucket = Some(bucket.spend(bytes));
+        true
     }
 
     /// Updates and returns the server's decaying peak utilisation.
@@ -176,11 +167,6 @@ impl LoadPolicy {
         let faded = if second { *recent_peak / PEAK_DECAY_PART } else { 0 };
         *recent_peak = (*recent_peak - faded).max(server.utilisation_permille);
         *recent_peak
-    }
-
-    /// Adds a decision or an action to the chunk's history.
-    pub(crate) fn note(&mut self, chunk: ChunkId, wall: Timespec, what: String) {
-        self.history.add(chunk, wall, what);
     }
 
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
@@ -235,8 +221,7 @@ impl Core {
         load.surplus_left_bytes = outcome.surplus_left_bytes.saturating_sub(in_lanes);
         load.limits = Some(limits);
         if self.config.load_log {
-            let (decisions, held) = (outcome.decisions.clone(), outcome.held.clone());
-            self.log_load(view, Seen { first, limits, decisions, held });
+            self.log_load(view, first, limits, &outcome);
         }
         for (chunk, held) in outcome.held {
             self.balancing.load.chunks.entry(chunk).or_default().held = Some(held);
@@ -265,19 +250,15 @@ impl Core {
             }
         };
         log::info!("chunk {chunk}: {what}");
-        self.balancing.load.history.add(chunk, self.now.wall, what);
+        self.note_history(chunk, what);
     }
 
     /// Updates every chunk's load. Drops the chunks that have no report and no state worth keeping.
     fn note_loads(&mut self, limits: &Limits) {
         let now = self.now.mono;
-        let capacities = self
-            .cluster
-            .servers()
-            .iter()
-            .map(|(server, live)| (server, CostRate(live.load.read_capacity_milli)));
+        let measured = self.cluster.servers().iter().filter(|(_, live)| live.load.read_capacity_milli > 0);
         let capacities: BTreeMap<ServerNum, CostRate> =
-            capacities.filter(|(_, capacity)| capacity.0 > 0).collect();
+            measured.map(|(server, live)| (server, CostRate(live.load.read_capacity_milli))).collect();
         let holders = |meta: &ChunkMeta| Holders {
             count: readers(meta),
             capacity: meta.layout.holders().filter_map(|server| capacities.get(&server).copied()).min(),
@@ -310,27 +291,19 @@ impl Core {
 
     /// Drops finished and expired removals, and chunks that are no longer above their goal.
     fn drop_expired(&mut self) {
-        let now = self.now.mono;
-        let state = &self.state;
-        let chunks = &state.chunks;
-        let load = &mut self.balancing.load;
+        let (state, load) = (&self.state, &mut self.balancing.load);
         let is_above = |meta: ChunkMeta| meta.layout.is_above(state.goal_of(&meta));
-        load.above.retain(|chunk| chunks.get(*chunk).is_some_and(is_above));
-        self.replication.expire_lowers(now, LOWER_MS);
+        load.above.retain(|chunk| state.chunks.get(*chunk).is_some_and(is_above));
+        self.replication.expire_lowers(self.now.mono, LOWER_MS);
         self.replication.limit_shed_to(&load.above);
     }
 
     /// Returns the member to remove for a lower or a shed.
     fn removal_for_load(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        let decided = self.replication.intents().lowering(chunk);
-        let member = |server: &ServerNum| {
-            meta.layout.replicas().contains(*server) && meta.layout.replicas().primary() != Some(*server)
-        };
-        let shed = || {
-            let sheds = self.replication.intents().is_shed(chunk);
-            let goes = || self.replicas().least_useful(chunk, meta, meta.layout.replicas().as_slice());
-            sheds.then(goes).flatten()
-        };
-        decided.filter(member).or_else(shed)
+        let (intents, members) = (self.replication.intents(), meta.layout.replicas());
+        let is_secondary =
+            |server: &ServerNum| members.contains(*server) && members.primary() != Some(*server);
+        let least_useful = || self.replicas().least_useful(chunk, meta, members.as_slice());
+        intents.lowering(chunk).filter(is_secondary).or_else(|| intents.is_shed(chunk).then(least_useful)?)
     }
 }

@@ -159,14 +159,8 @@ impl Core {
                 continue;
             }
             let read_milli = self.balancing.load.read_milli(chunk);
-            offers.offer(Movable {
-                chunk,
-                bytes,
-                members: meta.layout.holders().collect(),
-                read_milli,
-                from,
-                is_shared,
-            });
+            let members = meta.layout.holders().collect();
+            offers.offer(Movable { chunk, bytes, members, read_milli, from, is_shared });
         }
     }
 
@@ -187,8 +181,7 @@ impl Core {
             && meta.learners.is_empty()
             && meta.leaving.is_none()
             && meta.layout.replicas().len() == self.state.goal_of(meta)
-            && !self.replication.recovery().is_running(chunk)
-            && !self.replication.backfills().is_running(chunk)
+            && !self.replication.is_reconfiguring(chunk)
             && self.replicas().all_serve(chunk, meta, None)
     }
 
@@ -206,11 +199,8 @@ impl Core {
             rebalancer.active && !(rebalancer.moves.is_empty() && rebalancer.arrived.is_empty());
         let full = |class: Vec<&ServerUsage>| {
             let emptiest = class.first().map_or(0, |usage| usage.permille());
-            class
-                .iter()
-                .filter(|usage| usage.permille() > emptiest + END_PERMILLE)
-                .map(|usage| usage.server)
-                .collect::<Vec<_>>()
+            let fuller = class.iter().filter(|usage| usage.permille() > emptiest + END_PERMILLE);
+            fuller.map(|usage| usage.server).collect::<Vec<_>>()
         };
         let sources = by_class(&usages).into_iter().flat_map(full).collect();
         let before = spread(&usages);
@@ -270,9 +260,7 @@ impl Core {
     /// Advances the stage of each move.
     fn follow_moves(&mut self) {
         let now = self.now.mono;
-        let all: Vec<(ChunkId, Moving)> =
-            self.balancing.rebalance.moves.iter().map(|(chunk, moving)| (*chunk, moving.clone())).collect();
-        for (chunk, Moving { step, stage }) in all {
+        for (chunk, Moving { step, stage }) in self.balancing.rebalance.moves.clone() {
             let Some(meta) = self.state.chunks.get(chunk) else {
                 self.remove_move(chunk);
                 continue;
@@ -283,19 +271,19 @@ impl Core {
                 Stage::Planned(_) => {}
                 Stage::Copying(_) if has_new => {
                     self.plan_next_version(&step, &meta);
-                    self.balancing.rebalance.arrived.push_back((now, step));
-                    self.enter_stage(chunk, Stage::Leaving(now));
+                    let rebalancer = &mut self.balancing.rebalance;
+                    rebalancer.arrived.push_back((now, step));
+                    rebalancer.moves.entry(chunk).and_modify(|it| it.stage = Stage::Leaving(now));
+                    self.cluster.request_scan();
                 }
                 Stage::Copying(_)
                     if self.replication.backfills().is_running(chunk) || self.coding.is_running(chunk) => {}
                 Stage::Copying(_) => self.finish_move(chunk, "move abandoned: the copy failed"),
                 Stage::Leaving(_) if !has_old => {
                     let piece = if meta.is_coded() { "fragment" } else { "replica" };
-                    let names = (self.server_name(step.to), self.server_name(step.from));
-                    self.finish_move(
-                        chunk,
-                        &format!("moved: added a {piece} on {} and removed the one on {}", names.0, names.1),
-                    );
+                    let (to, from) = (self.server_name(step.to), self.server_name(step.from));
+                    let text = format!("moved: added a {piece} on {to} and removed the one on {from}");
+                    self.finish_move(chunk, &text);
                 }
                 Stage::Leaving(since) if now.ms_since(since) > LEAVE_MS || !has_new => {
                     self.finish_move(chunk, "move abandoned: the old replica was not removed");
@@ -305,40 +293,22 @@ impl Core {
         }
     }
 
-    fn enter_stage(&mut self, chunk: ChunkId, stage: Stage) {
-        if let Some(moving) = self.balancing.rebalance.moves.get_mut(&chunk) {
-            moving.stage = stage;
-            self.cluster.request_scan();
-        }
-    }
-
     fn finish_move(&mut self, chunk: ChunkId, text: &str) {
         log::info!("chunk {chunk}: {text}");
-        self.balancing.load.note(chunk, self.now.wall, text.to_owned());
+        self.note_history(chunk, text.to_owned());
         self.remove_move(chunk);
     }
 
     /// Begins the planned moves that the copy limits and the budget allow.
     fn begin_moves(&mut self) {
-        let copies: usize = self.replication.backfills().count_by_target().values().sum();
-        let own = self
-            .balancing
-            .rebalance
-            .copying()
-            .filter(|(moving, _)| self.replication.backfills().is_running(moving.step.chunk));
-        if copies > own.count() {
+        let (rebalancer, backfills) = (&self.balancing.rebalance, self.replication.backfills());
+        let own = rebalancer.copying().filter(|(moving, _)| backfills.is_running(moving.step.chunk));
+        if backfills.count_by_target().values().sum::<usize>() > own.count() {
             // Other backfills are running, and have priority.
             return;
         }
-        let planned = |moving: &&Moving| matches!(moving.stage, Stage::Planned(_));
-        let planned: Vec<Move> = self
-            .balancing
-            .rebalance
-            .moves
-            .values()
-            .filter(planned)
-            .map(|moving| moving.step.clone())
-            .collect();
+        let planned = rebalancer.moves.values().filter(|moving| matches!(moving.stage, Stage::Planned(_)));
+        let planned: Vec<Move> = planned.map(|moving| moving.step.clone()).collect();
         let mut learners = Vec::new();
         for step in planned {
             let Some(meta) = self.state.chunks.get(step.chunk) else { continue };
@@ -368,7 +338,7 @@ impl Core {
             let names = (self.server_name(step.from), self.server_name(step.to));
             let text = format!("move, from {} to {}: {}", names.0, names.1, step.why);
             log::info!("chunk {}: {text}", step.chunk);
-            self.balancing.load.note(step.chunk, self.now.wall, text);
+            self.note_history(step.chunk, text);
         }
         if !self.add_learners(&learners) {
             learners.iter().for_each(|learner| self.remove_move(learner.chunk));
@@ -386,11 +356,7 @@ impl Core {
 
     /// Returns whether both servers have capacity for another backfill.
     fn have_capacity(&self, source: ServerNum, target: ServerNum) -> bool {
-        let idle = |server: ServerNum| {
-            let load =
-                self.cluster.servers().get(server).map_or(u16::MAX, |live| live.load.utilisation_permille);
-            load <= BUSY_PERMILLE
-        };
+        let idle = |server| self.cluster.utilisation(server).is_some_and(|load| load <= BUSY_PERMILLE);
         let copying = || self.balancing.rebalance.copying();
         let incoming = copying().filter(|(moving, _)| moving.step.to == target).count();
         let outgoing = copying().filter(|(_, from)| *from == source).count();

@@ -46,13 +46,8 @@ impl Core {
         }
         for (server, incarnation, batch) in batches {
             let apply = Apply { term, events: batch.events };
-            self.call(
-                server,
-                &apply,
-                PendingCall::Apply { server, incarnation },
-                CALL_DEADLINE_MS,
-                batch.index,
-            );
+            let pending_call = PendingCall::Apply { server, incarnation };
+            self.call(server, &apply, pending_call, CALL_DEADLINE_MS, batch.index);
         }
     }
 

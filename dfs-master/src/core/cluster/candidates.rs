@@ -184,11 +184,10 @@ impl Core {
             let Some(live) = live else { continue };
             let (rack, host, class) = match old {
                 Some(Candidate { rack, host, class, .. }) => (rack, host, class),
-                None => (
-                    server.label("rack").map(str::to_owned),
-                    server.host(),
-                    server.class().map(str::to_owned),
-                ),
+                None => {
+                    let rack = server.label("rack").map(str::to_owned);
+                    (rack, server.host(), server.class().map(str::to_owned))
+                }
             };
             let (total_bytes, free_bytes) = live.space();
             candidates.push(Candidate {

@@ -108,12 +108,6 @@ impl Census {
         self.below_goal_so_far
     }
 
-    /// Returns the total of all chunks, as of the last pass.
-    #[must_use]
-    pub(crate) fn amount(&self) -> Amount {
-        self.counted.all
-    }
-
     /// Returns how much data depends on a server, as of the last pass. `None` before the first pass ends.
     #[must_use]
     pub(crate) fn impact(&self, server: ServerNum) -> Option<ServerStake> {

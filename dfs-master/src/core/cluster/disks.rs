@@ -5,7 +5,7 @@ use dfs_proto::ids::{DiskId, ServerNum};
 use dfs_proto::units::Micros;
 
 use super::Cluster;
-use super::liveness::{LiveServer, Liveness};
+use super::liveness::LiveServer;
 
 /// The interval at which the usual latencies are recomputed.
 const USUAL_EVERY_MS: u64 = 2_000;
@@ -61,8 +61,7 @@ impl Cluster {
 
     /// Returns the disks of the servers that are up.
     pub(crate) fn disks_up(&self, now: Micros) -> impl Iterator<Item = &DiskReport> {
-        let up = self.servers.iter().filter(move |(_, live)| live.liveness(now) == Liveness::Up);
-        up.flat_map(|(_, live)| &live.disks)
+        self.servers.iter_up(now).flat_map(|(_, live)| &live.disks)
     }
 
     /// Returns whether a disk of the server shares the blocks that a chunk's versions have in common.

@@ -49,20 +49,15 @@ impl EventQueue {
 
     /// Returns the next batch of events that have not been pushed, and marks them as pushed.
     pub(super) fn next_push(&mut self) -> Option<EventBatch> {
-        let from = self.pushed;
-        let batch = self.batch(from)?;
-        self.pushed = batch.events.last().map_or(from, |(number, _)| *number);
+        let batch = self.after(self.pushed)?;
+        self.pushed = batch.events.last().map_or(self.pushed, |(number, _)| *number);
         Some(batch)
     }
 
-    /// Returns the batch of events after `applied`, for a heartbeat reply.
+    /// Returns the batch of events that follows the one with this number.
     #[must_use]
-    pub(crate) fn after(&self, applied: u64) -> Option<EventBatch> {
-        self.batch(applied)
-    }
-
-    fn batch(&self, after: u64) -> Option<EventBatch> {
-        let from = self.waiting.partition_point(|waiting| waiting.number <= after);
+    pub(crate) fn after(&self, number: u64) -> Option<EventBatch> {
+        let from = self.waiting.partition_point(|waiting| waiting.number <= number);
         let taken: Vec<&Waiting> = self.waiting.iter().skip(from).take(COMMAND_BATCH).collect();
         let index = taken.iter().map(|waiting| waiting.index).max()?;
         let events = taken.iter().map(|waiting| (waiting.number, waiting.event.clone())).collect();

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::control::{CopyReport, DiskReport, DiskState, PACED_INVENTORY_PART, ScrubReport, ServerLoad};
+use dfs_proto::control::{
+    CopyReport, DiskReport, DiskState, PACED_INVENTORY_PART, ScrubReport, ServerEvent, ServerLoad,
+};
 use dfs_proto::ids::{BootId, DiskId, LogIndex, ServerNum};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::units::Micros;
@@ -182,6 +184,11 @@ impl LiveServer {
         self.boot.is_some() && failed
     }
 
+    /// Returns the disks that have not failed.
+    pub(crate) fn working_disks(&self) -> impl Iterator<Item = &DiskReport> {
+        self.disks.iter().filter(|disk| disk.failed.is_none())
+    }
+
     /// Returns the disks that accept new replicas while they have space.
     pub(crate) fn usable_disks(&self) -> impl Iterator<Item = &DiskReport> + Clone {
         self.disks.iter().filter(|disk| disk.is_usable())
@@ -201,7 +208,7 @@ impl LiveServer {
 }
 
 /// The soft state of all servers of the registry.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LiveServers {
     /// Indexed by server number.
     table: Vec<Option<LiveServer>>,
@@ -219,14 +226,7 @@ impl LiveServers {
     /// Returns a new leader's table: no server has registered, and each may still hold a lease.
     #[must_use]
     pub(crate) fn new(elected: Micros, lease_ms: u64) -> LiveServers {
-        LiveServers {
-            table: Vec::new(),
-            backlogged: BTreeSet::new(),
-            unpushed: BTreeSet::new(),
-            last_arrival: elected,
-            elected,
-            lease_ms,
-        }
+        LiveServers { last_arrival: elected, elected, lease_ms, ..LiveServers::default() }
     }
 
     pub(super) fn elected(&self) -> Micros {
@@ -235,12 +235,11 @@ impl LiveServers {
 
     /// Returns a server's entry, and creates it if needed.
     pub(crate) fn expect(&mut self, server: ServerNum) -> &mut LiveServer {
-        let (elected, lease_ms) = (self.elected, self.lease_ms);
         let at = usize::from(server.0);
         if self.table.len() <= at {
             self.table.resize(at + 1, None);
         }
-        self.table[at].get_or_insert_with(|| LiveServer::new(elected, lease_ms))
+        self.table[at].get_or_insert_with(|| LiveServer::new(self.elected, self.lease_ms))
     }
 
     #[must_use]
@@ -262,34 +261,33 @@ impl LiveServers {
 
     #[must_use]
     pub(crate) fn is_up(&self, server: ServerNum, now: Micros) -> bool {
-        self.get(server).is_some_and(|live| live.liveness(now) == Liveness::Up)
+        self.get_up(server, now).is_some()
+    }
+
+    /// Returns the servers that are up.
+    pub(crate) fn iter_up(&self, now: Micros) -> impl Iterator<Item = (ServerNum, &LiveServer)> {
+        self.iter().filter(move |(_, live)| live.liveness(now) == Liveness::Up)
+    }
+
+    pub(crate) fn get_up(&self, server: ServerNum, now: Micros) -> Option<&LiveServer> {
+        self.get(server).filter(|live| live.liveness(now) == Liveness::Up)
     }
 
     #[must_use]
     pub(crate) fn up(&self, now: Micros) -> usize {
-        self.table.iter().flatten().filter(|live| live.liveness(now) == Liveness::Up).count()
+        self.iter_up(now).count()
     }
 
     /// Returns whether a server has been unresponsive for `ms`. Thousands of servers take minutes to start, so for one that has not
     /// registered yet, the time counts from the latest arrival of another.
     pub(crate) fn is_absent_for(&self, server: ServerNum, ms: u64, now: Micros) -> bool {
-        self.get(server).is_none_or(|live| {
-            let since = if live.incarnation == Incarnation(0) {
-                live.heard.max(self.last_arrival)
-            } else {
-                live.heard
-            };
-            now.ms_since(since) >= ms
-        })
+        let Some(live) = self.get(server) else { return true };
+        let has_registered = live.incarnation != Incarnation(0);
+        now.ms_since(if has_registered { live.heard } else { live.heard.max(self.last_arrival) }) >= ms
     }
 
     /// Queues an event for a server, if it has a registered process.
-    pub(crate) fn queue_event(
-        &mut self,
-        server: ServerNum,
-        index: LogIndex,
-        event: dfs_proto::control::ServerEvent,
-    ) {
+    pub(crate) fn queue_event(&mut self, server: ServerNum, index: LogIndex, event: ServerEvent) {
         if let Some(live) = self.get_mut(server).filter(|live| live.boot.is_some()) {
             live.events.add(index, event);
             if live.events.backlog() > BACKLOG_MAX {

@@ -183,7 +183,7 @@ impl Core {
     pub(crate) fn log_copy(&self, server: &Server) -> LogCopy {
         let live = self.cluster.servers().get(server.num);
         let reported = live.map(|live| &live.copy);
-        let up = self.cluster.servers().is_up(server.num, self.now.mono);
+        let up = self.is_up(server.num);
         // The report of a server that is down keeps ageing.
         let report_age_ms = live.filter(|_| !up).map_or(0, |live| self.now.mono.ms_since(live.heard));
         let ours = reported.filter(|copy| copy.generation == self.generation());

@@ -63,7 +63,7 @@ impl Core {
         let of = |(server, _)| {
             Some(Maintained {
                 server: self.server_name(server),
-                up: self.cluster.servers.is_up(server, self.now.mono),
+                up: self.is_up(server),
                 left_ms: self.maintenance_left_ms(server)?,
             })
         };

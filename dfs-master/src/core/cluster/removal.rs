@@ -28,7 +28,7 @@ impl Core {
     /// With `namesakes_of`, examines only the servers of that one's name.
     pub(crate) fn update_removals(&mut self, namesakes_of: Option<ServerNum>) {
         let registry = &self.state.servers;
-        let is_up = |server: &Server| self.cluster.servers.is_up(server.num, self.now.mono);
+        let is_up = |server: &Server| self.is_up(server.num);
         let examined: Vec<&Server> = match namesakes_of.and_then(|server| registry.get(server)) {
             Some(server) => registry.named(&server.info.name).collect(),
             None => registry.iter().collect(),
@@ -67,11 +67,8 @@ impl Core {
 
     /// Returns whether `new` runs in the place of its namesake `old`. The name is not enough: it defaults to the host name.
     fn replaces(&self, new: &Server, old: &Server) -> bool {
-        let (Some(new_live), Some(old_live)) =
-            (self.cluster.servers.get(new.num), self.cluster.servers.get(old.num))
-        else {
-            return false;
-        };
+        let [new_live, old_live] = [new, old].map(|server| self.cluster.servers.get(server.num));
+        let Some((new_live, old_live)) = new_live.zip(old_live) else { return false };
         let [new_paths, old_paths] =
             [new_live, old_live].map(|live| live.disks.iter().map(|disk| &disk.path));
         // Containers on one host can have equal paths, but they run at the same time.
@@ -93,9 +90,7 @@ impl Core {
 
     /// Returns the servers that reports show.
     pub(crate) fn listed_servers(&self) -> impl Iterator<Item = &Server> {
-        self.state
-            .servers
-            .iter()
-            .filter(|server| !self.cluster.is_unlisted(&self.state, server.num, self.now.mono))
+        let servers = self.state.servers.iter();
+        servers.filter(|server| !self.cluster.is_unlisted(&self.state, server.num, self.now.mono))
     }
 }

@@ -7,7 +7,7 @@ use dfs_proto::ids::ServerNum;
 use dfs_proto::units::Micros;
 
 use super::Cluster;
-use super::liveness::{Incarnation, LiveServer, Liveness};
+use super::liveness::{Incarnation, LiveServer};
 use crate::core::Core;
 use crate::core::state::State;
 
@@ -38,15 +38,18 @@ impl Cluster {
 
     /// Returns whether the server reports a disk that does not respond.
     pub(crate) fn is_stalled(&self, server: ServerNum) -> bool {
-        let disks = self.servers.get(server).into_iter().flat_map(|live| &live.disks);
-        disks.filter(|disk| disk.failed.is_none()).any(|disk| disk.stalled)
+        self.servers.get(server).is_some_and(|live| live.working_disks().any(|disk| disk.stalled))
     }
 
     /// Returns whether applications keep the server busy enough for background work to yield.
     pub(crate) fn is_used_by_applications(&self, server: ServerNum) -> bool {
-        self.servers
-            .get(server)
-            .is_some_and(|live| live.load.client_requests_per_s >= DEFERRING_REQUESTS_PER_S)
+        let live = self.servers.get(server);
+        live.is_some_and(|live| live.load.client_requests_per_s >= DEFERRING_REQUESTS_PER_S)
+    }
+
+    /// Returns the utilisation in permille that the server last reported.
+    pub(crate) fn utilisation(&self, server: ServerNum) -> Option<u16> {
+        self.servers.get(server).map(|live| live.load.utilisation_permille)
     }
 
     /// Returns whether a server that is gone is no longer expected back after `ms`.
@@ -56,12 +59,20 @@ impl Cluster {
 }
 
 impl Core {
+    pub(crate) fn is_up(&self, server: ServerNum) -> bool {
+        self.cluster.servers.is_up(server, self.now.mono)
+    }
+
+    /// Returns whether a server that is gone is no longer expected back after the repair delay.
+    pub(crate) fn is_past_repair_delay(&self, server: ServerNum) -> bool {
+        self.cluster.is_absent_for(&self.state, server, self.config.repair_delay_ms, self.now.mono)
+    }
+
     /// Returns whether only the hold keeps the server from being up. Servers get time for a first attempt.
     pub(crate) fn is_waiting(&self, server: ServerNum) -> bool {
         let first = self.engine.hold().is_active().then_some(self.engine.elected());
         let attempt = self.engine.hold().last_attempt(server).or(first);
-        attempt.is_some_and(|at| self.now.mono.ms_since(at) < WAITING_MS)
-            && !self.cluster.servers.is_up(server, self.now.mono)
+        attempt.is_some_and(|at| self.now.mono.ms_since(at) < WAITING_MS) && !self.is_up(server)
     }
 
     /// Returns why a storage class is refused: no server has it. This also bounds the names that the log stores.
@@ -80,20 +91,20 @@ impl Core {
             server,
             name: info.map(|info| info.name.clone()).unwrap_or_default(),
             tcp: info.map(|info| info.tcp.clone()).unwrap_or_default(),
-            up: self.cluster.servers.is_up(server, self.now.mono),
+            up: self.is_up(server),
             damaged: false,
         }
     }
 
     /// Counts the other servers that accept replicas.
     pub(crate) fn other_targets(&self, server: ServerNum) -> usize {
-        let takes = |other: &crate::core::state::servers::Server| {
-            other.num != server
-                && !self.cluster.is_being_emptied(&self.state, other.num)
-                && !self.state.is_in_maintenance(other.num)
-                && self.cluster.servers.is_up(other.num, self.now.mono)
+        let takes = |other: &ServerNum| {
+            *other != server
+                && !self.cluster.is_being_emptied(&self.state, *other)
+                && !self.state.is_in_maintenance(*other)
+                && self.is_up(*other)
         };
-        self.state.servers.iter().filter(|other| takes(other)).count()
+        self.state.servers.iter().map(|other| other.num).filter(takes).count()
     }
 
     /// Returns the total and free bytes of the servers that are up. A shared filesystem counts once.
@@ -104,17 +115,11 @@ impl Core {
     fn sum_space(&self) -> (u64, u64) {
         let (mut total, mut free, mut seen) = (0, 0, BTreeSet::new());
         for server in self.state.servers.iter() {
-            let live = self
-                .cluster
-                .servers
-                .get(server.num)
-                .filter(|live| live.liveness(self.now.mono) == Liveness::Up);
+            let live = self.cluster.servers.get_up(server.num, self.now.mono);
             for disk in live.iter().flat_map(|live| live.usable_disks()) {
                 // Directories with project quotas have one device but report their own sizes.
-                if disk
-                    .device
-                    .is_none_or(|device| seen.insert((server.info.os_boot, device, disk.total_bytes)))
-                {
+                let filesystem = disk.device.map(|device| (server.info.os_boot, device, disk.total_bytes));
+                if filesystem.is_none_or(|filesystem| seen.insert(filesystem)) {
                     total += disk.total_bytes;
                     free += disk.free_bytes;
                 }

@@ -42,10 +42,9 @@ impl Core {
             .filter_map(|(at, server)| self.replicas().piece_state(chunk, meta, at, server).member())
             .collect();
         if members.is_empty() {
-            Err(Status::NoSource)
-        } else {
-            Ok(BuildSource::Replicas { chunk, version: meta.version, members })
+            return Err(Status::NoSource);
         }
+        Ok(BuildSource::Replicas { chunk, version: meta.version, members })
     }
 
     /// Returns the job's new stripe, with the fragments that pass `is_used`.
@@ -56,11 +55,8 @@ impl Core {
             }
             Piece::Replica | Piece::Check => None,
         };
-        BuildSource::Stripe {
-            shape: job.shape,
-            digest: job.basis.digest,
-            fragments: job.builds.iter().filter_map(source).collect(),
-        }
+        let fragments = job.builds.iter().filter_map(source).collect();
+        BuildSource::Stripe { shape: job.shape, digest: job.basis.digest, fragments }
     }
 
     fn member_of(&self, build: &Build) -> Result<Member, Status> {

@@ -101,7 +101,7 @@ pub(crate) struct BuildId {
 }
 
 /// Why a job ends without its record, and the server to avoid in the next attempt.
-type Failed = (Status, Option<ServerNum>);
+pub(super) type Failed = (Status, Option<ServerNum>);
 
 impl Job {
     fn fragments(&self) -> impl Iterator<Item = &Build> {
@@ -158,7 +158,7 @@ impl Core {
         {
             return Start::Later;
         }
-        self.replication.begin_builds(chunk, job.servers());
+        self.replication.backfills_mut().begin_builds(chunk, job.servers());
         self.coding.jobs.insert(chunk, job);
         self.advance_job(chunk);
         Start::Begun
@@ -182,11 +182,7 @@ impl Core {
         let meta = self.state.chunks.get(chunk).filter(|meta| job.basis.is_current(meta));
         let meta = meta.ok_or((Status::WrongChunkVersion, None))?;
         for build in job.builds.iter_mut().filter(|build| build.result.is_none_or(|result| result.is_ok())) {
-            let live = self
-                .cluster
-                .servers()
-                .get(build.server)
-                .filter(|_| self.cluster.servers().is_up(build.server, now));
+            let live = self.cluster.servers().get_up(build.server, now);
             if live.is_none_or(|live| build.sent.is_some_and(|sent| sent != live.incarnation)) {
                 build.result = Some(Err(Status::Disconnected));
             }
@@ -204,13 +200,8 @@ impl Core {
         if let Some(failed) = job.first_failure().filter(|_| !job.builds.iter().any(can_succeed)) {
             return Err(failed);
         }
-        match job
-            .builds
-            .iter()
-            .filter(|build| build.result.is_none())
-            .map(|build| build.wave(job.shape))
-            .min()
-        {
+        let unfinished = job.builds.iter().filter(|build| build.result.is_none());
+        match unfinished.map(|build| build.wave(job.shape)).min() {
             Some(2) if planted!(StripeNotVerified) => self.commit_job(job, &meta),
             Some(wave) => self.send_wave(job, &meta, wave),
             None => self.commit_job(job, &meta),
@@ -263,10 +254,8 @@ impl Core {
 
     fn commit_job(&mut self, job: &mut Job, meta: &ChunkMeta) -> Result<(), Failed> {
         let (basis, chunk) = (job.basis, job.basis.chunk);
-        if let Some(faulty) = job
-            .fragments()
-            .find(|build| !self.replicas().piece_state(build.id, meta, 0, build.server).is_serving())
-        {
+        let serves = |it: &Build| self.replicas().piece_state(it.id, meta, 0, it.server).is_serving();
+        if let Some(faulty) = job.fragments().find(|build| !serves(build)) {
             return Err((Status::DiskFailed, Some(faulty.server)));
         }
         let mut fragments: Vec<(ChunkId, u128)> =
@@ -328,21 +317,14 @@ impl Core {
             }
             StorageCommand::Discard { fragments } => {
                 fragments.iter().for_each(|id| self.replication.gc_mut().discard_clone(&self.state, *id));
-                self.coding.discarding.clear();
+                self.coding.is_discarding = false;
             }
             _ => {}
         }
         let Some(basis) = command.basis() else { return };
         let chunk = basis.chunk;
-        let is_its_record =
-            |job: &Job| job.is_committing && job.basis == *basis && is_record_of(job, command);
-        let job = self
-            .coding
-            .jobs
-            .get(&chunk)
-            .is_some_and(is_its_record)
-            .then(|| self.coding.jobs.remove(&chunk))
-            .flatten();
+        let is_own = |job: &Job| job.is_committing && job.basis == *basis && is_record_of(job, command);
+        let job = self.coding.take_job_if(chunk, is_own);
         let before = before.filter(|_| *result == CommandResult::Done);
         if let Some(before) = before {
             let builds = job.iter().flat_map(|job| &job.builds).filter(|build| build.piece == Piece::Replica);
@@ -350,10 +332,8 @@ impl Core {
             self.chunk_converted(index, (chunk, before), command, &built);
         }
         match job {
-            Some(job) => self.end_job(
-                &job,
-                before.map_or(Some((Status::WrongChunkVersion, None)), |_| job.first_failure()),
-            ),
+            Some(job) if before.is_some() => self.end_job(&job, job.first_failure()),
+            Some(job) => self.end_job(&job, Some((Status::WrongChunkVersion, None))),
             None => _ = self.replication.mark_for_coding(chunk),
         }
     }
@@ -381,19 +361,18 @@ impl Core {
 
     /// Ends the job whose salvaged replica an applied record has accepted or refused.
     pub(crate) fn salvage_applied(&mut self, chunk: ChunkId) {
-        if self.coding.jobs.get(&chunk).is_some_and(|job| job.kind == Kind::Salvage && job.is_committing)
-            && let Some(job) = self.coding.jobs.remove(&chunk)
-        {
+        let is_own = |job: &Job| job.kind == Kind::Salvage && job.is_committing;
+        if let Some(job) = self.coding.take_job_if(chunk, is_own) {
             self.end_job(&job, None);
         }
     }
 
     fn end_job(&mut self, job: &Job, failed: Option<Failed>) {
         let (chunk, now) = (job.basis.chunk, self.now.mono);
-        self.replication.end_builds(chunk, &job.servers());
+        self.replication.backfills_mut().end_builds(chunk, &job.servers());
         if matches!(job.kind, Kind::Encode | Kind::Decode) {
             let pause_ms = (PAUSE_FACTOR * now.ms_since(job.since)).min(PAUSE_MAX_MS);
-            self.replication.pause_conversions(&job.servers(), now.plus_ms(pause_ms));
+            self.replication.backfills_mut().pause_conversions(&job.servers(), now.plus_ms(pause_ms));
         }
         let meta = self.state.chunks.get(chunk);
         // A salvage avoids the holders of stale replicas, so each failed one would use up a server.
@@ -419,7 +398,7 @@ impl Core {
             Some((status, server)) => {
                 log::warn!(chunk:%, job:? = job.kind, server:?; "an erasure coding job failed: {status}; retrying");
                 self.replication.set_undecodable(chunk, status == Status::Corrupt);
-                self.coding.note_failure(chunk, (job.kind, server), status, now);
+                self.coding.note_failure(chunk, job.kind, (status, server), now);
             }
         }
         self.replication.mark_for_coding(chunk);
@@ -427,18 +406,15 @@ impl Core {
 
     /// Discards the reserved fragments that no job is building.
     pub(super) fn discard_unused_fragments(&mut self) {
-        if self.state.storage.reserved.is_empty() || !self.coding.discarding.is_empty() {
+        if self.state.storage.reserved.is_empty() || self.coding.is_discarding {
             return;
         }
         let used: std::collections::BTreeSet<ChunkId> =
             self.coding.jobs.values().flat_map(Job::fragments).map(|build| build.id).collect();
         let unused = self.state.storage.reserved.keys().filter(|id| !used.contains(id));
         let fragments: Vec<ChunkId> = unused.take(DISCARDED_MAX).copied().collect();
-        if !fragments.is_empty()
-            && self.propose_own(Command::Storage(StorageCommand::Discard { fragments: fragments.clone() }))
-        {
-            self.coding.discarding.extend(fragments);
-        }
+        self.coding.is_discarding = !fragments.is_empty()
+            && self.propose_own(Command::Storage(StorageCommand::Discard { fragments }));
     }
 }
 

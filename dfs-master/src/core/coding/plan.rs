@@ -5,7 +5,7 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 
 use crate::core::Core;
 use crate::core::replication::fragments::{Health, PieceFault, PieceState};
-use crate::core::state::chunks::{ChunkMeta, MEMBERS_MAX, Stripe};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, MEMBERS_MAX, Stripe};
 
 /// While a stripe survives another loss, it waits this many repair delays for an absent server: 10 minutes by default.
 const SPARE_DELAYS: u64 = 24;
@@ -18,15 +18,14 @@ pub(crate) enum Task {
     /// Drop these replicas of a coded chunk.
     DropReplicas(Vec<ServerNum>),
     /// Replace a fragment that is lost, corrupt or overdue, in a chunk with this redundancy.
-    Repair {
-        number: u8,
-        redundancy: usize,
-    },
+    Repair { number: u8, redundancy: usize },
     /// Move a fragment off a draining server or a read-only disk.
     Evacuate(u8),
+    /// Build a stripe of this code.
     Encode(Code),
     /// Build this many more replicas, in order to drop the stripe.
     Replicate(usize),
+    /// Drop the stripe of a chunk that has all its replicas.
     DropStripe,
 }
 
@@ -88,7 +87,7 @@ impl Core {
     /// Returns whether a client may write the chunk, or retry a write to it. A built replica lacks the table of operation
     /// IDs, and would apply a retry again (I23).
     pub(super) fn may_get_writes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let is_written = |slot: crate::core::state::chunks::ChunkSlot| {
+        let is_written = |slot: ChunkSlot| {
             self.coherence.grants().is_written(slot.ino)
                 && self.state.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk))
         };
@@ -124,11 +123,8 @@ impl Core {
             return Err(NotCold::Young(left_s));
         }
         let shares_blocks = |version: ChunkMeta| {
-            version
-                .layout
-                .replicas()
-                .iter()
-                .any(|it| meta.layout.is_held_by(it) && self.cluster.has_reflinks(it))
+            let mut members = version.layout.replicas().iter();
+            members.any(|it| meta.layout.is_held_by(it) && self.cluster.has_reflinks(it))
         };
         let neighbours = self.state.ns.neighbours(chunk, meta);
         if neighbours.by_distance().filter_map(|version| self.state.chunks.get(version)).any(shares_blocks) {
@@ -137,8 +133,7 @@ impl Core {
         let is_quiet = meta.learners.is_empty()
             && meta.leaving.is_none()
             && !meta.layout.is_above(self.state.goal_of(meta))
-            && !self.replication.recovery().is_running(chunk)
-            && !self.replication.backfills().is_running(chunk)
+            && !self.replication.is_reconfiguring(chunk)
             && self.replicas().all_serve(chunk, meta, None);
         if is_quiet { Ok(()) } else { Err(NotCold::Busy) }
     }
@@ -147,11 +142,8 @@ impl Core {
     pub(crate) fn tasks(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Task> {
         let wanted = self.wanted_code(meta);
         let Some(stripe) = meta.layout.stripe() else {
-            return wanted
-                .into_iter()
-                .filter(|_| self.check_cold(chunk, meta).is_ok())
-                .map(Task::Encode)
-                .collect();
+            let code = wanted.ok().filter(|_| self.check_cold(chunk, meta).is_ok());
+            return code.map(Task::Encode).into_iter().collect();
         };
         let health = self.replicas().health(chunk, meta, stripe);
         let unfit = self.unfit_replicas(chunk, meta, &health);
@@ -186,22 +178,15 @@ impl Core {
             PieceState::Lost => true,
             PieceState::Waiting => false,
             _ if health.is_degraded() && !self.has_other_replica(meta, health, *server) => false,
-            PieceState::Offline => {
-                self.cluster.is_absent_for(&self.state, *server, self.config.repair_delay_ms, self.now.mono)
-            }
+            PieceState::Offline => self.is_past_repair_delay(*server),
             PieceState::Corrupt(_) => true,
             PieceState::Serving(_) => {
                 self.cluster.is_being_emptied(&self.state, *server)
                     || self.replicas().piece_fault(chunk, *server).is_some()
             }
         };
-        meta.layout
-            .replicas()
-            .iter()
-            .zip(&health.replicas)
-            .filter(is_unfit)
-            .map(|(server, _)| server)
-            .collect()
+        let replicas = meta.layout.replicas().iter().zip(&health.replicas);
+        replicas.filter(is_unfit).map(|(server, _)| server).collect()
     }
 
     fn has_other_replica(&self, meta: &ChunkMeta, health: &Health, server: ServerNum) -> bool {
@@ -213,38 +198,26 @@ impl Core {
 
     /// Returns the repairs and evacuations of a stripe, data fragments first: parity can be computed from them.
     fn fragment_tasks(&self, stripe: &Stripe, health: &Health) -> Vec<Task> {
-        let (redundancy, delay_ms) = (health.redundancy().unwrap_or(0), self.config.repair_delay_ms);
+        let redundancy = health.redundancy().unwrap_or(0);
+        let spare_ms = self.config.repair_delay_ms.saturating_mul(SPARE_DELAYS);
         let is_overdue = |server| match redundancy {
-            0 => self.cluster.is_absent_for(&self.state, server, delay_ms, self.now.mono),
-            _ => {
-                !self.state.is_in_maintenance(server)
-                    && self.cluster.is_absent_for(
-                        &self.state,
-                        server,
-                        delay_ms.saturating_mul(SPARE_DELAYS),
-                        self.now.mono,
-                    )
-            }
+            0 => self.is_past_repair_delay(server),
+            _ if self.state.is_in_maintenance(server) => false,
+            _ => self.cluster.is_absent_for(&self.state, server, spare_ms, self.now.mono),
         };
-        let task = |(number, (fragment, state)): (
-            u8,
-            (&Option<crate::core::state::chunks::Fragment>, &PieceState),
-        )| {
-            match (fragment, state) {
-                (None, _) | (_, PieceState::Lost | PieceState::Corrupt(_)) => {
-                    Some(Task::Repair { number, redundancy })
-                }
-                (Some(it), PieceState::Offline) => {
-                    is_overdue(it.server).then_some(Task::Repair { number, redundancy })
-                }
-                (Some(it), PieceState::Serving(_)) => {
-                    let is_stranded =
-                        self.replicas().piece_fault(it.id, it.server) == Some(PieceFault::Stranded);
-                    (is_stranded || self.cluster.is_being_emptied(&self.state, it.server))
-                        .then_some(Task::Evacuate(number))
-                }
-                (_, PieceState::Waiting) => None,
+        let task = |(number, piece): (u8, (&Option<Fragment>, &PieceState))| match piece {
+            (None, _) | (_, PieceState::Lost | PieceState::Corrupt(_)) => {
+                Some(Task::Repair { number, redundancy })
             }
+            (Some(it), PieceState::Offline) => {
+                is_overdue(it.server).then_some(Task::Repair { number, redundancy })
+            }
+            (Some(it), PieceState::Serving(_)) => {
+                let is_stranded = self.replicas().piece_fault(it.id, it.server) == Some(PieceFault::Stranded);
+                (is_stranded || self.cluster.is_being_emptied(&self.state, it.server))
+                    .then_some(Task::Evacuate(number))
+            }
+            (_, PieceState::Waiting) => None,
         };
         let mut tasks: Vec<Task> =
             (0..).zip(stripe.fragments.iter().zip(&health.fragments)).filter_map(task).collect();

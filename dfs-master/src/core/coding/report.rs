@@ -19,28 +19,22 @@ use crate::core::state::storage::StorageCommand;
 impl Core {
     /// Adds an applied conversion or replacement to the chunk's history.
     pub(super) fn note_conversion(&mut self, chunk: ChunkId, before: &ChunkMeta, command: &StorageCommand) {
+        let replicas = before.layout.replicas().len();
         let what = match command {
             StorageCommand::Encode { shape, .. } if before.is_coded() => {
                 format!("encoded again as {}", shape.code)
             }
             StorageCommand::Encode { shape, .. } => {
                 format!(
-                    "cold: encoded as {} and verified; its {} replicas will be deleted",
-                    shape.code,
-                    before.layout.replicas().len()
+                    "cold: encoded as {} and verified; its {replicas} replicas will be deleted",
+                    shape.code
                 )
             }
             StorageCommand::Replace { number, fragment, .. } => {
-                let server = self
-                    .state
-                    .chunks
-                    .fragment(*fragment)
-                    .map(|(.., fragment)| self.server_name(fragment.server));
-                format!("built fragment {number} on {}", server.unwrap_or_default())
+                let name = self.state.chunks.fragment(*fragment).map(|(.., it)| self.server_name(it.server));
+                format!("built fragment {number} on {}", name.unwrap_or_default())
             }
-            StorageCommand::Decode { .. } => {
-                format!("converted back to {} replicas", before.layout.replicas().len())
-            }
+            StorageCommand::Decode { .. } => format!("converted back to {replicas} replicas"),
             _ => return,
         };
         log::info!("chunk {chunk}: {what}");
@@ -65,11 +59,8 @@ impl Core {
     /// Returns why a stripe of this code cannot be placed, if it cannot.
     pub(crate) fn lacks_hosts(&self, code: Code) -> Option<String> {
         let (hosts, width) = (placement::takers(self.cluster.candidates()).1, usize::from(code.width()));
-        (hosts < width).then(|| {
-            format!(
-                "{code} needs {width} hosts, and {hosts} accept data; add hosts, or choose a narrower layout"
-            )
-        })
+        let remedy = "add hosts, or choose a narrower layout";
+        (hosts < width).then(|| format!("{code} needs {width} hosts, and {hosts} accept data; {remedy}"))
     }
 
     pub(crate) fn encoding_obstacle(&self, code: Code) -> Option<String> {
@@ -77,13 +68,9 @@ impl Core {
             self.cluster.candidates().iter().filter(|it| it.has_spare_space()).cloned().collect();
         let (hosts, width) = (placement::takers(&roomy).1, usize::from(code.width()));
         let lacks_space = || {
-            (hosts < width).then(|| {
-                format!(
-                    "{code} needs {width} hosts with over a tenth of their space free, and there are {hosts}"
-                )
-            })
+            format!("{code} needs {width} hosts with over a tenth of their space free, and there are {hosts}")
         };
-        self.lacks_hosts(code).or_else(lacks_space)
+        self.lacks_hosts(code).or_else(|| (hosts < width).then(lacks_space))
     }
 
     /// Explains why the chunk is coded or replicated.
@@ -138,19 +125,15 @@ impl Core {
                 format!("it holds less than {} KiB, too little for {code}", self.cold_min_bytes() >> 10)
             }
             NotCold::Deleted => "its file is deleted".to_owned(),
-            NotCold::Versioned => {
-                format!(
-                    "it shares blocks with its versions in snapshots, and becomes {code} when those are gone"
-                )
-            }
+            NotCold::Versioned => format!(
+                "it shares blocks with its versions in snapshots, and becomes {code} when those are gone"
+            ),
             NotCold::Written => {
                 format!("it becomes {code} only after it is finalized and its file has no writer")
             }
             NotCold::Young(left_s) => {
-                format!(
-                    "it becomes {code} after another {} without changes",
-                    duration_in_words(Duration::from_secs(left_s))
-                )
+                let left = duration_in_words(Duration::from_secs(left_s));
+                format!("it becomes {code} after another {left} without changes")
             }
             NotCold::Busy => {
                 format!("it becomes {code} once all its replicas serve and none is above its goal")
@@ -167,6 +150,7 @@ impl Core {
         let mut blocked: Vec<String> =
             counts.awaited.keys().filter_map(|code| self.encoding_obstacle(*code)).collect();
         blocked.dedup();
+        let spilled = counts.spilled.iter().map(|(class, &chunks)| Spill { class: class.clone(), chunks });
         StorageReport {
             layouts: counts.usage.iter().map(usage).collect(),
             saved_bytes: counts.saved_bytes,
@@ -176,11 +160,7 @@ impl Core {
             converting: counts.converting,
             blocked,
             misplaced: counts.misplaced,
-            spilled: counts
-                .spilled
-                .iter()
-                .map(|(class, chunks)| Spill { class: class.clone(), chunks: *chunks })
-                .collect(),
+            spilled: spilled.collect(),
         }
     }
 }

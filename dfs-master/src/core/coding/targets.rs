@@ -37,8 +37,8 @@ impl Core {
                 self.coding.retry_at(chunk, self.now.mono.plus_ms(DROP_RETRY_MS));
             }
             Task::DropStripe => {
-                _ = self
-                    .propose_own(Command::Storage(StorageCommand::Decode { basis: Basis::of(chunk, meta) }))
+                let basis = Basis::of(chunk, meta);
+                self.propose_own(Command::Storage(StorageCommand::Decode { basis }));
             }
             _ if self.coding.jobs.len() >= JOBS_MAX => return Start::Later,
             Task::Repair { number, .. } => return self.start_replacement(chunk, meta, number, Kind::Repair),
@@ -56,17 +56,16 @@ impl Core {
     }
 
     fn has_slot(&self, candidate: &Candidate, kind: Kind) -> bool {
+        let (backfills, server) = (self.replication.backfills(), candidate.server);
         let most = match kind {
-            Kind::Repair => BACKFILLS_PER_DISK * self.cluster.disk_count(candidate.server),
-            Kind::Encode | Kind::Decode
-                if self.replication.backfills().defers_conversions(context!(self), candidate.server) =>
-            {
+            Kind::Repair => BACKFILLS_PER_DISK * self.cluster.disk_count(server),
+            Kind::Encode | Kind::Decode if backfills.defers_conversions(context!(self), server) => {
                 return false;
             }
             _ if candidate.utilisation_permille > BUSY_PERMILLE => 1,
             _ => BACKGROUND_PER_SERVER,
         };
-        !self.replication.backfills().is_at_backfill_limit(context!(self), candidate.server, most)
+        !backfills.is_at_backfill_limit(context!(self), server, most)
     }
 
     /// Returns the sites of a stripe's fragments, except for one.
@@ -127,17 +126,12 @@ impl Core {
             Compared::Equal | Compared::Pending => return Start::Later,
             Compared::Failed => return Start::Impossible,
         }
-        let placing = (self.rule(meta, code), &[][..]);
-        let targets = match self.fragment_targets(
-            chunk,
-            placing,
-            code.width().into(),
-            Kind::Encode,
-            Candidate::has_spare_space,
-        ) {
-            Ok(targets) => targets,
-            Err(start) => return start,
-        };
+        let (placing, want) = ((self.rule(meta, code), &[][..]), code.width().into());
+        let targets =
+            match self.fragment_targets(chunk, placing, want, Kind::Encode, Candidate::has_spare_space) {
+                Ok(targets) => targets,
+                Err(start) => return start,
+            };
         // Writes that were never committed can leave blocks beyond the file's end, which give another digest.
         let is_longer =
             self.coding.failures.get(&chunk).is_some_and(|failure| failure.status == Status::Corrupt);
@@ -161,9 +155,7 @@ impl Core {
         if kind == Kind::Repair && number >= shape.code.data && !is_from_stripe {
             return Start::Impossible;
         }
-        let old = stripe.fragments[usize::from(number)]
-            .map(|fragment| fragment.server)
-            .filter(|_| kind == Kind::Move);
+        let old = stripe.fragments[usize::from(number)].filter(|_| kind == Kind::Move).map(|it| it.server);
         let placing = (self.rule(meta, shape.code), &self.other_sites(stripe, number)[..]);
         match self.fragment_targets(chunk, placing, 1, kind, |it| Some(it.server) != old) {
             Ok(targets) => {
@@ -179,8 +171,8 @@ impl Core {
         let (Some(number), Some(old), Some(new)) = (stripe.number_on(from), site(from), site(to)) else {
             return false;
         };
-        let (others, rule) =
-            (self.other_sites(stripe, number), FragmentRule { code: stripe.shape.code, class: None });
+        let others = self.other_sites(stripe, number);
+        let rule = FragmentRule { code: stripe.shape.code, class: None };
         from != to
             && others.iter().all(|other| other.host != new.host)
             && rule.crowds_rack(new, &others) <= rule.crowds_rack(old, &others)
@@ -194,11 +186,10 @@ impl Core {
         from: ServerNum,
         to: ServerNum,
     ) -> bool {
-        let moved = meta.layout.stripe().and_then(|stripe| Some((stripe.shape, stripe.number_on(from)?)));
-        moved.is_some_and(|(shape, number)| {
-            self.begin_job(chunk, meta, Kind::Move, shape, vec![(Piece::Fragment(number), to)])
-                == Start::Begun
-        })
+        let Some(stripe) = meta.layout.stripe() else { return false };
+        let Some(number) = stripe.number_on(from) else { return false };
+        let pieces = vec![(Piece::Fragment(number), to)];
+        self.begin_job(chunk, meta, Kind::Move, stripe.shape, pieces) == Start::Begun
     }
 
     fn start_replication(&mut self, chunk: ChunkId, meta: &ChunkMeta, missing: usize) -> Start {
@@ -223,26 +214,15 @@ impl Core {
         self.begin_replicas(chunk, meta, Kind::Decode, &targets)
     }
 
-    /// Starts the replicas of a hot coded chunk. Returns false if they could not start.
-    pub(crate) fn raise_coded(&mut self, chunk: ChunkId, meta: &ChunkMeta, targets: &[ServerNum]) -> bool {
-        self.begin_replicas(chunk, meta, Kind::Raise, targets) == Start::Begun
+    /// Starts the replicas of a hot coded chunk, unless a limit delays them.
+    pub(crate) fn raise_coded(&mut self, chunk: ChunkId, meta: &ChunkMeta, targets: &[ServerNum]) {
+        self.begin_replicas(chunk, meta, Kind::Raise, targets);
     }
 
-    fn begin_replicas(
-        &mut self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        kind: Kind,
-        targets: &[ServerNum],
-    ) -> Start {
+    fn begin_replicas(&mut self, chunk: ChunkId, meta: &ChunkMeta, kind: Kind, on: &[ServerNum]) -> Start {
         let Some(shape) = meta.layout.stripe().map(|stripe| stripe.shape) else { return Start::Impossible };
-        self.begin_job(
-            chunk,
-            meta,
-            kind,
-            shape,
-            targets.iter().map(|server| (Piece::Replica, *server)).collect(),
-        )
+        let pieces = on.iter().map(|server| (Piece::Replica, *server)).collect();
+        self.begin_job(chunk, meta, kind, shape, pieces)
     }
 
     /// Starts to save what remains of a chunk whose loss an operator has accepted.

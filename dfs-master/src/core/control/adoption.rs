@@ -79,17 +79,13 @@ impl Core {
         let is_recovered_since = |version| self.is_recovered_since(&meta, version);
         let (pieces, is_same, is_older) = match &request.copy {
             AdoptedCopy::Stripe(offer) => {
-                let pieces = Pieces::Stripe {
-                    stripe: self.offered_stripe(damaged, &meta, offer)?,
-                    digest: offer.digest,
-                };
-                let is_same = !is_successor && stripe_of_same_data(&meta, offer).is_some();
-                let is_older = if is_successor {
-                    is_recovered_since(ChunkVersion(0))
+                let stripe = self.offered_stripe(damaged, &meta, offer)?;
+                let pieces = Pieces::Stripe { stripe, digest: offer.digest };
+                if is_successor {
+                    (pieces, false, is_recovered_since(ChunkVersion(0)))
                 } else {
-                    may_be_older(&meta, offer)
-                };
-                (pieces, is_same, is_older)
+                    (pieces, stripe_of_same_data(&meta, offer).is_some(), may_be_older(&meta, offer))
+                }
             }
             AdoptedCopy::Replicas(offer) => {
                 let is_later = is_successor || offer.config > meta.config || offer.open_num > meta.open_num;
@@ -169,11 +165,8 @@ impl Core {
             return Err(Status::Invalid);
         }
         let stripe = self.merged_stripe(chunk, meta, offer);
-        if stripe.numbered().count() < offer.shape.code.data.into() {
-            Err(Status::NoSource)
-        } else {
-            Ok(stripe)
-        }
+        let is_decodable = stripe.numbered().count() >= offer.shape.code.data.into();
+        is_decodable.then_some(stripe).ok_or(Status::NoSource)
     }
 
     /// Returns those of the offered replicas that their servers have reported, and that are not being deleted.
@@ -185,30 +178,21 @@ impl Core {
         servers.retain(|&server| {
             (self.control.unknown.has(chunk, server) || gc.has_stale(server, chunk))
                 && !gc.is_deleting(server, chunk)
-                && self.cluster.servers().is_up(server, self.now.mono)
+                && self.is_up(server)
         });
-        if servers.is_empty() {
-            Err(Status::NoSource)
-        } else {
-            Ok(Pieces::Replicas { servers, version, config })
-        }
+        (!servers.is_empty()).then_some(Pieces::Replicas { servers, version, config }).ok_or(Status::NoSource)
     }
 
     /// Returns whether the adoption may replace newer data. The operator can allow that only for data that cannot return.
-    fn may_have_newer_data(
-        &self,
-        meta: &ChunkMeta,
-        faults: &[DamagedReplica],
-        request: &AdoptStripe,
-    ) -> bool {
-        if stripe_of_same_data(meta, request).is_some() {
+    fn may_have_newer_data(&self, meta: &ChunkMeta, faults: &[DamagedReplica], offer: &AdoptStripe) -> bool {
+        if stripe_of_same_data(meta, offer).is_some() {
             return false;
         }
         // Epochs from before and after a restore can be equal, so no piece may remain that the adoption would delete.
         let may_return = |fault: &DamagedReplica| {
             fault.why != ReplicaFault::Missing && !self.state.servers.is_removed(fault.server)
         };
-        (may_be_older(meta, request) && !request.allow_older) || faults.iter().any(may_return)
+        (may_be_older(meta, offer) && !offer.allow_older) || faults.iter().any(may_return)
     }
 
     /// Returns the chunk's own fragments of the same encoding that are not lost, completed with the unknown ones.
@@ -222,10 +206,8 @@ impl Core {
             own.numbered()
                 .filter(move |(number, _)| health.fragments[usize::from(*number)].member().is_some())
         });
-        let unknown = request
-            .fragments
-            .iter()
-            .filter(|it| self.control.unknown.has(it.id, it.server) && self.is_retired_id(it.id));
+        let is_unknown = |id, server| self.control.unknown.has(id, server) && self.is_retired_id(id);
+        let unknown = request.fragments.iter().filter(|it| is_unknown(it.id, it.server));
         let unknown = unknown
             .map(|&AdoptedFragment { number, id, server, digest }| (number, Fragment { id, server, digest }));
         for (number, fragment) in own.chain(unknown) {

@@ -34,7 +34,7 @@ impl Core {
             if self.state.chunks.has_stripes() {
                 request.hot.iter_mut().for_each(|heat| heat.chunk = self.state.chunks.chunk_of(heat.chunk));
             }
-            self.balancing.note_chunk_loads(server, &request.hot, &request.hot_detail, self.now.mono);
+            self.balancing.load_mut().store_report(server, &request, self.now.mono);
             request.lost.iter().for_each(|chunk| self.replica_lost(*chunk, server));
         }
         Ok(())

@@ -184,7 +184,6 @@ impl Core {
             given_since: MasterMs(self.now.mono.ms_since(self.started) + self.config.session_lease_ms),
             continued: self.cluster.servers().get(num).is_some_and(|live| live.continued),
         };
-        let after = self.after_durable(index);
-        self.reply_at(caller, &registered, index, after);
+        self.reply_at(caller, &registered, index, self.after_durable(index));
     }
 }

@@ -52,21 +52,16 @@ impl Core {
         let failed: Vec<_> =
             live.disks.iter().filter_map(|disk| Some((disk.path.clone(), disk.failed.clone()?))).collect();
         let failed_disks = failed.iter().map(|(path, _)| path.clone()).collect();
-        let before = std::mem::replace(
-            self.observed(server),
-            Observed { reported: up, last_alive: now, failed_disks },
-        );
+        let observed = Observed { reported: up, last_alive: now, failed_disks };
+        let before = std::mem::replace(self.observed(server), observed);
         if before.reported != up {
             let change = match before.reported {
                 Reported::Nothing => "connected".to_owned(),
                 Reported::Up(_) => "restarted".to_owned(),
                 Reported::Down => format!("is back after {} s", now.ms_since(before.last_alive) / 1000),
             };
-            self.event(
-                Severity::Info,
-                "server-up",
-                &format!("server {} {change}", self.server_label(server)),
-            );
+            let message = format!("server {} {change}", self.server_label(server));
+            self.event(Severity::Info, "server-up", &message);
         }
         for (path, why) in failed.iter().filter(|(path, _)| !before.failed_disks.contains(path)) {
             let message = format!("disk {path} of server {} failed: {why}", self.server_label(server));
@@ -100,11 +95,8 @@ impl Core {
             let (label, replicas) = (self.server_label(server), self.state.chunks.replicas_on(server));
             let severity =
                 if self.state.is_in_maintenance(server) { Severity::Info } else { Severity::Warning };
-            self.event(
-                severity,
-                "server-down",
-                &format!("server {label} is down: {why}; replicas affected: {replicas}"),
-            );
+            let message = format!("server {label} is down: {why}; replicas affected: {replicas}");
+            self.event(severity, "server-down", &message);
         }
     }
 }

@@ -102,10 +102,8 @@ impl Core {
         let retired = request.chunks.iter().filter(|chunk| self.is_retired_id(**chunk));
         let entries = retired.filter_map(|chunk| self.control.unknown.chunks.get(chunk));
         let chunks = entries.map(|entry| (entry.chunk, entry.servers.clone())).collect();
-        let note = format!(
-            "The servers delete the replicas after --gc-delay ({} s).",
-            self.config.gc_delay_ms / 1000
-        );
+        let delay_s = self.config.gc_delay_ms / 1000;
+        let note = format!("The servers delete the replicas after --gc-delay ({delay_s} s).");
         self.propose(None, Command::DeleteUnknown { chunks }, Then::Ordered(caller, vec![note])).map(drop)
     }
 
@@ -124,8 +122,7 @@ impl Core {
     /// Returns a reason why the unknown replicas may still be needed.
     fn why_keep_unknown(&self) -> Option<String> {
         for (server, live) in self.cluster.servers().iter() {
-            let has_reported =
-                self.cluster.servers().is_up(server, self.now.mono) && live.inventory == Inventory::Complete;
+            let has_reported = self.is_up(server) && live.inventory == Inventory::Complete;
             if !has_reported && !self.state.servers.is_removed(server) && !self.replicas().is_gone(server) {
                 return Some(format!(
                     "server {} is not up and may hold newer metadata; start it, remove it, or use --force",
@@ -152,12 +149,7 @@ impl Core {
             for server in self.control.unknown.remove(*chunk) {
                 self.replication.gc_mut().add_unsized(server, *chunk);
                 // A server can have reported its replica after the record was proposed.
-                if self
-                    .state
-                    .tombstones
-                    .get(*chunk)
-                    .is_some_and(|tombstone| !tombstone.servers.contains(&server))
-                {
+                if self.state.tombstones.get(*chunk).is_some_and(|it| !it.servers.contains(&server)) {
                     self.replication.gc_mut().stale(server, *chunk, index, self.now.mono);
                 }
             }

@@ -29,10 +29,9 @@ impl FragmentRule<'_> {
 #[must_use]
 pub fn survives_a_rack(cluster: &[Candidate], code: Code) -> bool {
     let mut hosts: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
-    cluster
-        .iter()
-        .map(Candidate::site)
-        .for_each(|site| _ = hosts.entry(site.rack).or_default().insert(site.host));
+    for site in cluster.iter().map(Candidate::site) {
+        hosts.entry(site.rack).or_default().insert(site.host);
+    }
     let most = |rack: &Option<&str>| if rack.is_some() { code.parity.into() } else { usize::MAX };
     hosts.len() < 2
         || hosts.iter().map(|(rack, hosts)| hosts.len().min(most(rack))).sum::<usize>() >= code.width().into()
@@ -57,13 +56,8 @@ pub fn choose_fragments<'a>(
     while chosen.len() < want {
         left.retain(|c| taken.iter().all(|other| other.host != c.host) || planted!(FragmentsShareHost));
         let rank = |c: &Candidate| {
-            (
-                c.stalled,
-                rule.crowds_rack(c.site(), &taken),
-                c.is_outside(rule.class),
-                c.slow,
-                in_rack(c.site(), &taken),
-            )
+            let crowds_rack = rule.crowds_rack(c.site(), &taken);
+            (c.stalled, crowds_rack, c.is_outside(rule.class), c.slow, in_rack(c.site(), &taken))
         };
         let best = left.iter().map(|candidate| rank(candidate)).min()?;
         let equals: Vec<usize> = (0..left.len()).filter(|at| rank(left[*at]) == best).collect();

@@ -66,9 +66,9 @@ impl Pool {
     fn new(servers: &[(ServerNum, Site<'_>)]) -> Pool {
         let domains = LEVELS.map(|domain_of| {
             let mut domains: BTreeMap<&str, Vec<ServerNum>> = BTreeMap::new();
-            servers
-                .iter()
-                .for_each(|(server, site)| domains.entry(domain_of(*site)).or_default().push(*server));
+            for (server, site) in servers {
+                domains.entry(domain_of(*site)).or_default().push(*server);
+            }
             domains.into_iter().map(|(name, servers)| (name.to_owned(), servers)).collect()
         });
         Pool { servers: servers.iter().map(|(server, _)| *server).collect(), domains }

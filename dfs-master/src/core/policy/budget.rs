@@ -1,6 +1,6 @@
 //! The bandwidth budget for copies: a token bucket, and a throttle that slows copies when they disturb other traffic.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 
@@ -32,10 +32,8 @@ impl TokenBucket {
         let rate = limits.budget_at(pace);
         let us = now.0.saturating_sub(self.filled.0);
         let accrued = u64::try_from(u128::from(rate) * u128::from(us) / 1_000_000).unwrap_or(u64::MAX);
-        TokenBucket {
-            bytes: self.bytes.saturating_add(accrued).min(capacity(rate, limits.burst_ms)),
-            filled: now.max(self.filled),
-        }
+        let bytes = self.bytes.saturating_add(accrued).min(capacity(rate, limits.burst_ms));
+        TokenBucket { bytes, filled: now.max(self.filled) }
     }
 
     /// Deducts the bytes of decided copies.
@@ -88,12 +86,8 @@ impl Pace {
     /// disturbance without a raise is not caused by copies.
     #[must_use]
     pub fn observe(self, chunks: &[ChunkView], servers: &[ServerView]) -> Pace {
-        let permille = if are_disturbed(chunks, servers) {
-            self.permille / 2
-        } else {
-            (self.permille + FASTER_PERMILLE).min(1000)
-        };
-        Pace { permille }
+        let is_disturbed = are_disturbed(chunks, servers);
+        Pace::of_permille(if is_disturbed { self.permille / 2 } else { self.permille + FASTER_PERMILLE })
     }
 }
 
@@ -121,8 +115,7 @@ fn are_disturbed(chunks: &[ChunkView], servers: &[ServerView]) -> bool {
 /// The median of a per-second metric over the last five minutes, from 30 samples taken 10 s apart.
 #[derive(Clone, Debug, Default)]
 pub struct Baseline {
-    samples: Vec<u32>,
-    next: usize,
+    samples: VecDeque<u32>,
     sampled: Option<Micros>,
 }
 
@@ -137,12 +130,10 @@ impl Baseline {
         if early || value == 0 {
             return self;
         }
-        if self.samples.len() < SAMPLES {
-            self.samples.push(value);
-        } else if let Some(oldest) = self.samples.get_mut(self.next) {
-            *oldest = value;
+        if self.samples.len() == SAMPLES {
+            self.samples.pop_front();
         }
-        self.next = (self.next + 1) % SAMPLES;
+        self.samples.push_back(value);
         self.sampled = Some(now);
         self
     }
@@ -150,7 +141,7 @@ impl Baseline {
     /// Returns the median, or 0 without samples.
     #[must_use]
     pub fn median(&self) -> u32 {
-        let mut sorted = self.samples.clone();
+        let mut sorted: Vec<u32> = self.samples.iter().copied().collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied().unwrap_or(0)
     }

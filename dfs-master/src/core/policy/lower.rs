@@ -47,8 +47,7 @@ pub(super) fn cold(planner: &mut Planner<'_>, chunk: &ChunkView) {
     if replicas <= chunk.goal {
         return;
     }
-    match why(planner, chunk).and_then(|reason| choose_removal(planner, chunk).map(|server| (server, reason)))
-    {
+    match why(planner, chunk).and_then(|reason| Ok((choose_removal(planner, chunk)?, reason))) {
         Ok((server, reason)) => remove_replica(planner, chunk, server, reason),
         Err(held) => planner.hold(chunk, held),
     }

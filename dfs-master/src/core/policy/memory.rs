@@ -4,7 +4,7 @@
 
 use dfs_proto::units::Micros;
 
-use super::{ChunkView, CostRate, Direction, Limits};
+use super::{CostRate, Direction, Limits};
 
 /// Ten slots for the look-back period, and one for the current interval.
 const SLOTS: usize = 11;
@@ -46,9 +46,9 @@ struct Sample {
 
 /// A decided change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Change {
-    pub direction: Direction,
-    pub at: Micros,
+struct Change {
+    direction: Direction,
+    at: Micros,
 }
 
 /// Limits per-second updates to once a second, however often the policy runs.
@@ -68,13 +68,7 @@ impl Seconds {
     }
 }
 
-/// Records a chunk's current load. Call it once a second.
-#[must_use]
-pub fn observe(memory: Memory, chunk: &ChunkView, limits: &Limits, now: Micros) -> Memory {
-    observe_load(memory, chunk.read, chunk.replicas.len(), &limits.for_chunk(chunk.profile), now)
-}
-
-/// Like [`observe`], but needs no [`ChunkView`]. Many chunks are read, and few need a view.
+/// Records a chunk's current load. Call it once a second, with the chunk's own `limits`.
 #[must_use]
 pub fn observe_load(memory: Memory, read: CostRate, replicas: usize, limits: &Limits, now: Micros) -> Memory {
     let begins = Sample { at: now, read, replicas, since: now, slot: now };
@@ -97,7 +91,8 @@ pub fn observe_load(memory: Memory, read: CostRate, replicas: usize, limits: &Li
     let recent = recent(&before, begins).unwrap_or(read);
     // The decayed rate takes seconds to follow a sudden crowd.
     let hot = recent.max(read).exceeds(limits.max, replicas) && !falls(seen.read, read, past_ms);
-    let (peaks, slot) = peaks(memory.peaks, seen.slot, recent, limits, now);
+    let mut peaks = memory.peaks;
+    let slot = note_peak(&mut peaks, seen.slot, recent, limits, now);
     let seen = Sample { slot, since: seen.since, ..begins };
     Memory { seen: Some(seen), before, hot_since: hot.then_some(since), peaks, ..memory }
 }
@@ -126,13 +121,8 @@ pub(crate) fn left_permille(ms: u64) -> u64 {
     from - (from - to) * (ms % 1000) / 1000
 }
 
-fn peaks(
-    mut peaks: [CostRate; SLOTS],
-    slot: Micros,
-    read: CostRate,
-    limits: &Limits,
-    now: Micros,
-) -> ([CostRate; SLOTS], Micros) {
+/// Adds a load to the peaks, whose newest interval began at `slot`. Returns when the newest one begins now.
+fn note_peak(peaks: &mut [CostRate], slot: Micros, read: CostRate, limits: &Limits, now: Micros) -> Micros {
     let length = slot_ms(limits);
     let begun = now.ms_since(slot) / length;
     for _ in 0..begun.min(SLOTS as u64) {
@@ -140,7 +130,7 @@ fn peaks(
         peaks[0] = CostRate(0);
     }
     peaks[0] = peaks[0].max(read);
-    (peaks, slot.plus_ms(begun * length))
+    slot.plus_ms(begun * length)
 }
 
 fn slot_ms(limits: &Limits) -> u64 {
@@ -154,12 +144,6 @@ impl Memory {
         let turned = self.last.is_some_and(|last| last.direction != direction);
         let reversed = if turned { Some(now) } else { self.reversed };
         Memory { last: Some(Change { direction, at: now }), reversed, hot_since: None, ..self }
-    }
-
-    /// Returns the last decision for the chunk.
-    #[must_use]
-    pub fn last(&self) -> Option<Change> {
-        self.last
     }
 
     /// Returns how long the chunk has been continuously hot.
@@ -207,15 +191,11 @@ impl Memory {
     pub fn cold_in_ms(&self, limits: &Limits, fewer: usize, now: Micros) -> u64 {
         let newest = self.peaks.iter().position(|peak| !peak.is_under(limits.min, fewer));
         let expires = |(age, seen): (usize, Sample)| {
-            ((SLOTS - age) as u64)
-                .saturating_mul(slot_ms(limits))
-                .saturating_sub(now.ms_since(seen.slot))
-                .max(1)
+            let lasts_ms = ((SLOTS - age) as u64).saturating_mul(slot_ms(limits));
+            lasts_ms.saturating_sub(now.ms_since(seen.slot)).max(1)
         };
-        newest
-            .zip(self.seen)
-            .map_or(0, expires)
-            .max(limits.lower_after_ms.saturating_sub(self.sampled_ms(now)))
+        let unsampled_ms = limits.lower_after_ms.saturating_sub(self.sampled_ms(now));
+        newest.zip(self.seen).map_or(0, expires).max(unsampled_ms)
     }
 
     /// Returns the remaining cooldown for a change in this direction, or 0 if the change is allowed.
@@ -237,7 +217,7 @@ impl Memory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::policy::tests::{chunk, limits, secs, whole};
+    use crate::core::policy::tests::{chunk, limits, observe, secs, whole};
 
     fn watch(memory: Memory, read: u64, replicas: u16, from: u64, to: u64) -> Memory {
         let chunk = chunk(1, read, &(1..=replicas).collect::<Vec<_>>());

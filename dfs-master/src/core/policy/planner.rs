@@ -10,8 +10,8 @@ use dfs_proto::units::Micros;
 
 use super::thresholds::permille_of;
 use super::{
-    COPIES_IN, COPIES_OUT, ChunkView, CostRate, Decision, Direction, FREE_AFTER_COPY_PERMILLE, Held, Kind,
-    Lack, Limits, Outcome, Reason, ServerView, UnderWay, View,
+    COPIES_IN, ChunkView, CostRate, Decision, Direction, FREE_AFTER_COPY_PERMILLE, Held, Kind, Lack, Limits,
+    Outcome, Reason, ServerView, UnderWay, View,
 };
 
 /// Servers whose utilisation differs by less are equally busy.
@@ -64,19 +64,11 @@ impl<'a> ServerPlan<'a> {
         self.free_bytes.checked_sub(bytes).is_some_and(|left| left >= keep) && self.view.total_bytes > 0
     }
 
-    pub(super) fn takes_copies(&self) -> bool {
-        self.copies_in < COPIES_IN
-    }
-
     /// Returns the server's position among the targets, if it is one.
     fn order(&self) -> Option<TargetOrder> {
         let ServerView { is_hot_class, queue, server, .. } = *self.view;
         let order = (!is_hot_class, self.busy(), self.copies_in, self.used_permille(), queue, server);
-        (self.view.is_serving() && self.takes_copies()).then_some(order)
-    }
-
-    pub(super) fn gives_copies(&self, wave: usize) -> bool {
-        self.copies_out(wave) < COPIES_OUT
+        (self.view.is_serving() && self.copies_in < COPIES_IN).then_some(order)
     }
 
     pub(super) fn copies_out(&self, wave: usize) -> usize {
@@ -191,10 +183,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the servers that can take another copy, best first.
     pub(super) fn targets(&self) -> impl Iterator<Item = &ServerPlan<'a>> {
-        self.targets
-            .iter()
-            .filter_map(|(.., server)| self.servers.get(server))
-            .inspect(|_| self.count_visit())
+        let targets = self.targets.iter().filter_map(|(.., server)| self.servers.get(server));
+        targets.inspect(|_| self.count_visit())
     }
 
     pub(super) fn serving(&self) -> impl Iterator<Item = &ServerPlan<'a>> {

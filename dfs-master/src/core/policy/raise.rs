@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::ServerNum;
 
 use super::planner::{Planner, ServerPlan};
-use super::{BUSY_PERMILLE, ChunkView, CopyStep, CostRate, Direction, Held, Kind, Lack, Reason};
+use super::{BUSY_PERMILLE, COPIES_OUT, ChunkView, CopyStep, CostRate, Direction, Held, Kind, Lack, Reason};
 
 /// A raise aims at this many tenths of the max threshold per replica. That leaves headroom, and is far above the min
 /// threshold.
@@ -144,7 +144,7 @@ fn choose_target(planner: &Planner<'_>, chunk: &ChunkView, holders: &[ServerNum]
     let least_shared = u8::from(planner.racks.iter().all(is_taken));
     let mut best: Option<(u8, ServerNum)> = None;
     for plan in planner.targets().filter(has_space).filter(is_idle) {
-        let shared = shares(plan, &taken);
+        let shared = plan.view.site().shares(taken.iter().map(|other| other.view.site()));
         if shared == least_shared {
             return Ok(plan.view.server);
         }
@@ -170,11 +170,6 @@ fn check_servers(planner: &Planner<'_>, holders: &[ServerNum]) -> Result<(), Lac
     }
 }
 
-/// Scores the failure domains that a replica on this server would share with the existing ones.
-fn shares(plan: &ServerPlan<'_>, taken: &[&ServerPlan<'_>]) -> u8 {
-    plan.view.site().shares(taken.iter().map(|other| other.view.site()))
-}
-
 /// Returns the server that a copy is charged to, and its wave. The charge only bounds the raises that a server feeds at
 /// once: the data itself flows through a pipeline.
 fn source(planner: &Planner<'_>, chunk: &ChunkView, copies: &[CopyStep]) -> Option<(ServerNum, usize)> {
@@ -184,7 +179,7 @@ fn source(planner: &Planner<'_>, chunk: &ChunkView, copies: &[CopyStep]) -> Opti
     let last = copies.iter().map(|step| step.wave + 1).max().unwrap_or(0);
     let could = ready.iter().filter_map(|(server, from)| {
         let plan = planner.servers.get(server)?;
-        let wave = (*from..=last).find(|wave| plan.gives_copies(*wave))?;
+        let wave = (*from..=last).find(|wave| plan.copies_out(*wave) < COPIES_OUT)?;
         Some((wave, plan.busy(), plan.copies_out(wave), *server))
     });
     could.min().map(|(wave, _, _, server)| (server, wave))

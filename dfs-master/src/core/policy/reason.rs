@@ -39,91 +39,46 @@ pub enum Held {
     /// Another change is in progress.
     UnderWay,
     /// It has fewer members than its goal: repair comes first.
-    BelowGoal {
-        replicas: usize,
-        goal: usize,
-    },
+    BelowGoal { replicas: usize, goal: usize },
     /// A member is down, drained or read-only: repair comes first.
-    Unsettled {
-        server: ServerNum,
-    },
+    Unsettled { server: ServerNum },
     /// It has the most replicas allowed.
-    AtBound {
-        read: CostRate,
-        replicas: usize,
-        max: CostRate,
-    },
-    NotHotLongEnough {
-        read: CostRate,
-        replicas: usize,
-        max: CostRate,
-        hot_ms: u64,
-        after_ms: u64,
-    },
+    AtBound { read: CostRate, replicas: usize, max: CostRate },
+    /// It is hot, but has not been for `raise_after` yet.
+    NotHotLongEnough { read: CostRate, replicas: usize, max: CostRate, hot_ms: u64, after_ms: u64 },
     /// No holder is busy.
-    HoldersIdle {
-        read: CostRate,
-        replicas: usize,
-        max: CostRate,
-    },
+    HoldersIdle { read: CostRate, replicas: usize, max: CostRate },
     /// It was written in the last few seconds.
     Written,
     /// Its readers would finish before a copy paid off.
-    ReadOnce {
-        remaining_bytes: u64,
-    },
+    ReadOnce { remaining_bytes: u64 },
     /// A change in `direction` would be the second reversal within the cooldown.
-    Cooldown {
-        direction: Direction,
-        left_ms: u64,
-    },
+    Cooldown { direction: Direction, left_ms: u64 },
     /// A raise is needed but impossible now.
     Lack(Lack),
     /// It has more replicas than its goal, and they are used.
-    Used {
-        read: CostRate,
-        replicas: usize,
-        min: CostRate,
-        after_ms: u64,
-    },
+    Used { read: CostRate, replicas: usize, min: CostRate, after_ms: u64 },
     /// Its load is low, but has not been for `lower_after` yet.
-    NotColdLongEnough {
-        read: CostRate,
-        replicas: usize,
-        min: CostRate,
-        left_ms: u64,
-    },
+    NotColdLongEnough { read: CostRate, replicas: usize, min: CostRate, left_ms: u64 },
     /// Every replica but the primary is the only one in a rack or on a host that the goal requires.
-    Spread {
-        replicas: usize,
-        goal: usize,
-    },
+    Spread { replicas: usize, goal: usize },
 }
 
 /// The resource that a copy lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Lack {
     /// All servers that accept replicas already have one.
-    Servers {
-        serving: usize,
-    },
+    Servers { serving: usize },
     /// The others are as busy as the holders.
-    IdleServers {
-        busiest_permille: u16,
-    },
-    Space {
-        bytes: u64,
-    },
+    IdleServers { busiest_permille: u16 },
+    /// No other server has the free space for a copy of `bytes`.
+    Space { bytes: u64 },
     /// Incoming or outgoing copies are at their limit.
     Copies,
-    Budget {
-        left_bytes: u64,
-        bytes: u64,
-    },
-    Surplus {
-        used_bytes: u64,
-        allowed_bytes: u64,
-    },
+    /// The token bucket has too little left for a copy of `bytes`.
+    Budget { left_bytes: u64, bytes: u64 },
+    /// Surplus replicas use all the space that they may.
+    Surplus { used_bytes: u64, allowed_bytes: u64 },
 }
 
 impl Reason {
@@ -163,23 +118,15 @@ impl Held {
             Held::Written => "written",
             Held::ReadOnce { .. } => "read-once",
             Held::Cooldown { .. } => "cooldown",
-            Held::Lack(lack) => lack.name(),
+            Held::Lack(Lack::Servers { .. }) => "no-server",
+            Held::Lack(Lack::IdleServers { .. }) => "no-idle-server",
+            Held::Lack(Lack::Space { .. }) => "no-space",
+            Held::Lack(Lack::Copies) => "copies",
+            Held::Lack(Lack::Budget { .. }) => "budget",
+            Held::Lack(Lack::Surplus { .. }) => "surplus-space",
             Held::Used { .. } => "used",
             Held::NotColdLongEnough { .. } => "not-cold-long-enough",
             Held::Spread { .. } => "spread",
-        }
-    }
-}
-
-impl Lack {
-    fn name(&self) -> &'static str {
-        match self {
-            Lack::Servers { .. } => "no-server",
-            Lack::IdleServers { .. } => "no-idle-server",
-            Lack::Space { .. } => "no-space",
-            Lack::Copies => "copies",
-            Lack::Budget { .. } => "budget",
-            Lack::Surplus { .. } => "surplus-space",
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::{ChunkIndex, Micros, Timespec};
+use serde::{Deserialize, Serialize};
 
 use super::{ChunkView, CostRate, Decision, Limits, Pace, ServerView, Thresholds};
 
@@ -25,10 +26,18 @@ pub struct LoadSecond {
     pub decisions: Vec<Decision>,
 }
 
+impl LoadSecond {
+    pub(crate) fn unix_ms(&self) -> i64 {
+        self.wall.sec.saturating_mul(1000).saturating_add(i64::from(self.wall.nsec / 1_000_000))
+    }
+}
+
 /// A chunk as the policy saw it. Its history is omitted, because it follows from the earlier steps.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ChunkSeen {
+    #[serde(flatten)]
     pub view: ChunkView,
+    #[serde(rename = "inode")]
     pub ino: Ino,
     pub index: ChunkIndex,
     /// [`Held::name`](super::Held::name), if the chunk was examined and left unchanged.
@@ -36,9 +45,11 @@ pub struct ChunkSeen {
 }
 
 /// The totals of the chunks with traffic that are too many to list.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rest {
     pub chunks: u64,
+    #[serde(rename = "read_milli")]
     pub read: CostRate,
+    #[serde(rename = "write_milli")]
     pub write: CostRate,
 }

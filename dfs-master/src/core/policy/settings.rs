@@ -1,8 +1,15 @@
 //! Converts between the policy's thresholds and their operator-facing option syntax.
 
+use std::str::FromStr;
+
 use dfs_proto::admin::Policy;
 
-use super::{CopyBudget, Threshold, Thresholds};
+use super::{BadThreshold, CopyBudget, Thresholds};
+
+/// Parses an option, or returns `old` if it is not given.
+fn parse_or<T: FromStr<Err = BadThreshold>>(text: Option<&str>, old: T) -> Result<T, String> {
+    text.map_or(Ok(old), str::parse).map_err(|bad| bad.to_string())
+}
 
 impl Thresholds {
     /// Returns the thresholds with an operator's changes applied.
@@ -10,21 +17,15 @@ impl Thresholds {
     /// # Errors
     /// A message, if a value is invalid or the values contradict each other.
     pub fn changed_by(self, change: &Policy) -> Result<Thresholds, String> {
-        let threshold = |text: &Option<String>, old: Threshold| {
-            text.as_ref().map_or(Ok(old), |text| text.parse().map_err(|bad| format!("{bad}")))
-        };
-        let budget = |text: &Option<String>, old: CopyBudget| {
-            text.as_ref().map_or(Ok(old), |text| text.parse().map_err(|bad| format!("{bad}")))
-        };
         let replicas = |wanted: u64| usize::try_from(wanted).unwrap_or(usize::MAX);
         let new = Thresholds {
-            max: threshold(&change.max_threshold, self.max)?,
-            min: threshold(&change.min_threshold, self.min)?,
+            max: parse_or(change.max_threshold.as_deref(), self.max)?,
+            min: parse_or(change.min_threshold.as_deref(), self.min)?,
             max_replicas: change.max_replicas.map_or(self.max_replicas, replicas),
             raise_after_ms: change.raise_after_ms.unwrap_or(self.raise_after_ms),
             lower_after_ms: change.lower_after_ms.unwrap_or(self.lower_after_ms),
             cooldown_ms: change.cooldown_ms.unwrap_or(self.cooldown_ms),
-            budget: budget(&change.replication_budget, self.budget)?,
+            budget: parse_or(change.replication_budget.as_deref(), self.budget)?,
             surplus_permille: change.surplus_permille.unwrap_or(self.surplus_permille),
         };
         new.check().map_err(|bad| bad.to_string())?;

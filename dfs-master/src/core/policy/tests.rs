@@ -7,6 +7,8 @@ mod shapes;
 mod simulations;
 mod table;
 
+use std::fmt;
+
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
@@ -14,6 +16,10 @@ use super::*;
 
 pub(super) fn secs(at: u64) -> Micros {
     Micros(at * 1_000_000)
+}
+
+pub(super) fn observe(memory: Memory, chunk: &ChunkView, limits: &Limits, now: Micros) -> Memory {
+    observe_load(memory, chunk.read, chunk.replicas.len(), &limits.for_chunk(chunk.profile), now)
 }
 
 pub(super) fn num(server: u16) -> ServerNum {
@@ -85,5 +91,14 @@ pub(super) fn chunk(id: u64, read: u64, replicas: &[u16]) -> ChunkView {
         memory: Memory::default(),
         profile: Profile::default(),
         remaining_bytes: None,
+    }
+}
+
+impl fmt::Display for CostRate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            milli @ 1..10_000 if milli % 1000 != 0 => write!(f, "{}.{}/s", milli / 1000, milli % 1000 / 100),
+            milli => write!(f, "{}/s", milli / 1000),
+        }
     }
 }

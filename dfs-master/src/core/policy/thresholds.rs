@@ -122,12 +122,8 @@ impl Thresholds {
         let median_of =
             |servers: &[&ServerView]| median(servers.iter().map(|server| server.capacity_bytes_per_s));
         let median = median_of(&known).or_else(|| median_of(&assumed)).unwrap_or(0);
-        let rule = Rule {
-            max: self.max,
-            min: self.min,
-            link_bytes_per_s: median,
-            is_link_assumed: known.is_empty(),
-        };
+        let is_link_assumed = known.is_empty();
+        let rule = Rule { max: self.max, min: self.min, link_bytes_per_s: median, is_link_assumed };
         let (max, min) = rule.resolve(Profile::default());
         let one =
             |server: &ServerView| if server.capacity_assumed { median } else { server.capacity_bytes_per_s };

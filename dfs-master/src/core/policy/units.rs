@@ -144,19 +144,16 @@ impl FromStr for Threshold {
         let number = |suffixes: &[&str]| {
             suffixes.iter().find_map(|unit| lower.strip_suffix(unit)?.trim().parse().ok())
         };
-        values::is_auto(text)
-            .then_some(Threshold::Auto)
-            .or_else(|| {
-                number(&["", "units/s"]).map(|units| Threshold::PerSecond(CostRate::per_second(units)))
-            })
-            .or_else(|| number(&["req/s", "requests/s", "rps", "iops"]).map(Threshold::RequestsPerSecond))
-            .or_else(|| {
-                values::rate(text, 1)
-                    .ok()
-                    .filter(|_| text.contains(char::is_alphabetic))
-                    .map(Threshold::BytesPerSecond)
-            })
-            .ok_or_else(|| BadThreshold::Threshold(text.to_owned()))
+        if values::is_auto(text) {
+            Ok(Threshold::Auto)
+        } else if let Some(units) = number(&["", "units/s"]) {
+            Ok(Threshold::PerSecond(CostRate::per_second(units)))
+        } else if let Some(requests) = number(&["req/s", "requests/s", "rps", "iops"]) {
+            Ok(Threshold::RequestsPerSecond(requests))
+        } else {
+            let bytes = values::rate(text, 1).ok().filter(|_| text.contains(char::is_alphabetic));
+            bytes.map(Threshold::BytesPerSecond).ok_or_else(|| BadThreshold::Threshold(text.to_owned()))
+        }
     }
 }
 

@@ -24,12 +24,8 @@ impl<F: Fn(ServerNum) -> String> Wording<F> {
         match *reason {
             Reason::Hot { load, replicas, max, hot_ms, wanted, to, lack, .. } => {
                 let hot = format!("{} for {}", self.above(load, replicas, max), duration(hot_ms));
-                match lack {
-                    None => format!("{hot}; {}", self.with(load, to)),
-                    Some(lack) => {
-                        format!("{hot}; raising to {to} instead of {wanted} because {}", shortage(lack))
-                    }
-                }
+                let Some(lack) = lack else { return format!("{hot}; {}", self.with(load, to)) };
+                format!("{hot}; raising to {to} instead of {wanted} because {}", shortage(lack))
             }
             Reason::Cold { peak, over_ms, replicas, min } => {
                 format!("at the peak of the last {}, {}", duration(over_ms), self.below(peak, replicas, min))
@@ -75,10 +71,9 @@ impl<F: Fn(ServerNum) -> String> Wording<F> {
                 ByteSize(remaining_bytes)
             ),
             Held::Cooldown { direction, left_ms } => {
-                let change = if direction == Direction::Up {
-                    "replicas can be added"
-                } else {
-                    "a surplus replica will be removed"
+                let change = match direction {
+                    Direction::Up => "replicas can be added",
+                    Direction::Down => "a surplus replica will be removed",
                 };
                 format!("{change} in {}, when the cooldown ends", duration(left_ms))
             }
@@ -90,11 +85,8 @@ impl<F: Fn(ServerNum) -> String> Wording<F> {
                 self.scale.format(min)
             ),
             Held::NotColdLongEnough { read, replicas, min, left_ms } => {
-                format!(
-                    "{}; a surplus replica will be removed in {}",
-                    self.below(read, replicas, min),
-                    duration(left_ms)
-                )
+                let below = self.below(read, replicas, min);
+                format!("{below}; a surplus replica will be removed in {}", duration(left_ms))
             }
             Held::Spread { goal, .. } => {
                 format!("removing a replica would leave fewer than {goal} racks or hosts")
@@ -114,11 +106,8 @@ impl<F: Fn(ServerNum) -> String> Wording<F> {
     }
 
     fn below(&self, read: CostRate, replicas: usize, min: CostRate) -> String {
-        format!(
-            "{}, below the min threshold of {}",
-            self.with(read, replicas.saturating_sub(1)),
-            self.scale.format(min)
-        )
+        let fewer = self.with(read, replicas.saturating_sub(1));
+        format!("{fewer}, below the min threshold of {}", self.scale.format(min))
     }
 
     fn with(&self, read: CostRate, replicas: usize) -> String {
@@ -135,10 +124,8 @@ fn shortage(lack: Lack) -> String {
     match lack {
         Lack::Servers { .. } => "no other server is available".to_owned(),
         Lack::IdleServers { busiest_permille } => {
-            format!(
-                "all other servers are at least {} busy",
-                percent(u64::from(busiest_permille).min(FULL_PERMILLE))
-            )
+            let least = percent(u64::from(busiest_permille).min(FULL_PERMILLE));
+            format!("all other servers are at least {least} busy")
         }
         Lack::Space { .. } => {
             format!("no other server would keep {} free space", percent(FREE_AFTER_COPY_PERMILLE))
@@ -147,18 +134,12 @@ fn shortage(lack: Lack) -> String {
             format!("the servers are at their limit of {COPIES_IN} incoming or {COPIES_OUT} outgoing copies")
         }
         Lack::Budget { left_bytes, bytes } => {
-            format!(
-                "the replication budget has {} left and a copy takes {}",
-                ByteSize(left_bytes),
-                ByteSize(bytes)
-            )
+            let (left, needed) = (ByteSize(left_bytes), ByteSize(bytes));
+            format!("the replication budget has {left} left and a copy takes {needed}")
         }
         Lack::Surplus { used_bytes, allowed_bytes } => {
-            format!(
-                "surplus replicas use {} and their limit is {}",
-                ByteSize(used_bytes),
-                ByteSize(allowed_bytes)
-            )
+            let (used, allowed) = (ByteSize(used_bytes), ByteSize(allowed_bytes));
+            format!("surplus replicas use {used} and their limit is {allowed}")
         }
     }
 }
@@ -176,8 +157,7 @@ fn percent(permille: u64) -> String {
 /// Uses cost units and server numbers, as the load log does.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            &Wording { scale: Scale::default(), name: |server: ServerNum| server.to_string() }.reason(self),
-        )
+        let wording = Wording { scale: Scale::default(), name: |server: ServerNum| server.to_string() };
+        f.write_str(&wording.reason(self))
     }
 }

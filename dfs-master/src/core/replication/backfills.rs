@@ -10,13 +10,13 @@ mod target;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use dfs_proto::chunk::Lane;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::keys_of_chunk;
 use super::ranked_queue::RankedQueue;
 use crate::core::cluster::Cluster;
 use crate::core::cluster::liveness::Incarnation;
@@ -39,7 +39,7 @@ const RETRY_MS: u64 = 500;
 /// only one in its rack.
 pub(crate) const TRIES_IN_A_ROW: u32 = 3;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Backfill {
     source: ServerNum,
     target: ServerNum,
@@ -59,22 +59,8 @@ struct Backfill {
 
 impl Backfill {
     fn new(source: ServerNum, target: ServerNum, now: Micros) -> Backfill {
-        Backfill {
-            source,
-            target,
-            since: now,
-            resend_at: now.plus_ms(RESEND_MS),
-            ending: false,
-            completed: None,
-            is_for_load: false,
-            lane: None,
-            is_widened: false,
-        }
+        Backfill { source, target, since: now, resend_at: now.plus_ms(RESEND_MS), ..Backfill::default() }
     }
-}
-
-fn keys_of_chunk(chunk: ChunkId) -> RangeInclusive<(ChunkId, ServerNum)> {
-    (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX))
 }
 
 /// Backfills in progress, and the queue of chunks that need one.
@@ -148,7 +134,7 @@ impl Backfills {
     }
 
     /// Like [`Self::begin`], for a raise.
-    pub(super) fn begin_for_load(
+    pub(crate) fn begin_for_load(
         &mut self,
         (chunk, lane): (ChunkId, Option<Lane>),
         source: ServerNum,
@@ -204,17 +190,18 @@ impl Backfills {
         Some(backfill)
     }
 
-    pub(super) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
+    /// Counts a coding job's builds on these servers towards the limits of backfills.
+    pub(crate) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
         self.building.insert(chunk);
         servers.into_iter().for_each(|server| *self.builds.entry(server).or_default() += 1);
     }
 
     /// Starts a pause of conversions on these servers, which applies while applications use them.
-    pub(super) fn pause_conversions(&mut self, servers: &[ServerNum], until: Micros) {
+    pub(crate) fn pause_conversions(&mut self, servers: &[ServerNum], until: Micros) {
         self.build_pauses.extend(servers.iter().map(|server| (*server, until)));
     }
 
-    pub(super) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
+    pub(crate) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
         self.building.remove(&chunk);
         servers.iter().for_each(|server| _ = self.builds.entry(*server).and_modify(|count| *count -= 1));
     }

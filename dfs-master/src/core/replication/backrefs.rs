@@ -15,7 +15,7 @@ use super::Replication;
 use crate::core::state::State;
 use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::namespace::{Label, Namespace, Trashed, snapshots_dir};
-use crate::core::state::ops::{self, NsCommand};
+use crate::core::state::ops::NsCommand;
 
 /// Slots for directory names, and as many for file names. They cover the files written in the half minute before
 /// finalization needs their names, and take about 6 MiB.
@@ -50,11 +50,7 @@ impl Backrefs {
         match kind {
             FileKind::Dir => self.dirs.cache_name(ino, name),
             FileKind::File => self.files.cache_name(ino, name),
-            FileKind::Symlink
-            | FileKind::Fifo
-            | FileKind::Socket
-            | FileKind::BlockDev
-            | FileKind::CharDev => {}
+            _ => {}
         }
     }
 
@@ -140,12 +136,8 @@ impl Replication {
     pub(crate) fn learn_name(&mut self, state: &State, command: &Command, result: &CommandResult) {
         let (ino, name): (Ino, &Name) = match (command, result) {
             (Command::Create { create, .. }, CommandResult::Created(attr)) => (attr.ino, &create.name),
-            (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), CommandResult::Attr(attr)) => {
-                (attr.ino, name)
-            }
-            (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), CommandResult::Attr(attr)) => {
-                (attr.ino, name)
-            }
+            (Command::Ns(NsCommand::Mkdir(op)), CommandResult::Attr(attr)) => (attr.ino, &op.name),
+            (Command::Ns(NsCommand::Mknod(op)), CommandResult::Attr(attr)) => (attr.ino, &op.name),
             (Command::Publish { publish, .. }, CommandResult::Renamed(_)) => (publish.ino, &publish.name),
             (Command::Ns(NsCommand::LinkUnnamed(link)), CommandResult::Attr(attr)) => (attr.ino, &link.name),
             (
@@ -166,7 +158,7 @@ mod tests {
 
     use super::*;
     use crate::core::state::namespace::{Caller, RootSpec};
-    use crate::core::state::ops::NsOutcome;
+    use crate::core::state::ops::{self, NsOutcome};
 
     const NOW: Timespec = Timespec { sec: 1, nsec: 0 };
 

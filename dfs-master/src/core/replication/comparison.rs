@@ -76,10 +76,9 @@ impl Replication {
             return Compared::Equal;
         }
         // The result counts once it is in the log.
-        if self.demand_comparison(cx, chunk, meta) == Compared::Failed {
-            Compared::Failed
-        } else {
-            Compared::Pending
+        match self.demand_comparison(cx, chunk, meta) {
+            Compared::Failed => Compared::Failed,
+            Compared::Equal | Compared::Pending => Compared::Pending,
         }
     }
 
@@ -195,8 +194,8 @@ impl Core {
                     Some(Effect::PauseWrites) => self.pause_writes(chunk, &meta, now),
                     // The vote does not depend on this record, which only makes it wait for absent members.
                     Some(Effect::LogDifference) => {
-                        _ = self
-                            .propose_own(Command::Comparison(ComparisonCommand::Differ(chunk, meta.config)));
+                        let differ = ComparisonCommand::Differ(chunk, meta.config);
+                        self.propose_own(Command::Comparison(differ));
                     }
                     None => {}
                 },
@@ -213,7 +212,7 @@ impl Core {
             let request = HashReplicas { term: self.term(), chunks: batch.chunks.clone(), paced };
             let number = self.replication.comparisons.begin_call(server, batch);
             let pending_call = PendingCall::HashReplicas { server, number };
-            if !self.cluster.servers().is_up(server, self.now.mono)
+            if !self.is_up(server)
                 || !self.call(server, &request, pending_call, HASH_DEADLINE_MS, self.state.applied)
             {
                 self.replication.comparisons.end_call(server, number, &[]);
@@ -225,11 +224,8 @@ impl Core {
         let request =
             self.replicas().blocks_request(ConflictId { chunk, version: meta.version }, BlocksAction::Pause);
         let (pending_call, index) = (PendingCall::PauseWrites { chunk, since }, self.state.applied);
-        if !meta
-            .layout
-            .replicas()
-            .primary()
-            .is_some_and(|primary| self.call(primary, &request, pending_call, CALL_DEADLINE_MS, index))
+        let primary = meta.layout.replicas().primary();
+        if !primary.is_some_and(|primary| self.call(primary, &request, pending_call, CALL_DEADLINE_MS, index))
         {
             self.writes_paused(chunk, since, &Err(Status::Disconnected));
         }

@@ -21,7 +21,8 @@ impl ReplicaView<'_> {
         // For a server that has not registered with this leader, use the boot in the log.
         let logged = |server| self.state.servers.get(server).map(|server| server.info.boot);
         let live = |server| self.cluster.servers().get(server).and_then(|live| live.boot);
-        let boot = |server| live(server).or_else(|| logged(server)).unwrap_or_default();
+        let member =
+            |server| Member { server, boot: live(server).or_else(|| logged(server)).unwrap_or_default() };
         // The replicas track the size epochs of this file.
         let ChunkSlot { ino, index } = meta.header_slot();
         ActiveConfig {
@@ -30,12 +31,7 @@ impl ReplicaView<'_> {
             config: meta.config,
             open_num: meta.open_num,
             size_epoch: self.state.ns.getattr(ino).map(|attr| attr.size_epoch).unwrap_or_default(),
-            members: meta
-                .layout
-                .replicas()
-                .iter()
-                .map(|server| Member { server, boot: boot(server) })
-                .collect(),
+            members: meta.layout.replicas().iter().map(member).collect(),
             ino,
             index,
             ops,
@@ -82,7 +78,7 @@ impl ReplicaView<'_> {
 impl Core {
     /// Sends the configuration to all confirmed members but `except`. The event would confirm any other process (L5),
     /// and only an inventory or a recovery can verify its replica.
-    pub(super) fn notify_confirmed(
+    fn notify_confirmed(
         &mut self,
         index: LogIndex,
         config: &ActiveConfig,
@@ -95,6 +91,25 @@ impl Core {
                 self.cluster.queue_event(server, index, ServerEvent::Active(config.clone()));
             }
         }
+    }
+
+    /// Sends the configuration of record `index` to all confirmed members.
+    pub(super) fn notify_members(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta) {
+        let config = self.replicas().active_config(chunk, meta, Vec::new(), Seq(0));
+        self.notify_confirmed(index, &config, meta.layout.replicas(), None);
+    }
+
+    /// Tells a server that it is not in the configuration of record `index`, and marks its replica as stale.
+    pub(super) fn retire_replica(
+        &mut self,
+        index: LogIndex,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        server: ServerNum,
+    ) {
+        let (version, config) = (meta.version, meta.config);
+        self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
+        self.replication.gc.stale(server, chunk, index, self.now.mono);
     }
 
     /// Confirms an inventoried replica of a known chunk, or marks it as stale.
@@ -118,17 +133,11 @@ impl Core {
                 self.replication.backfills.resend_soon(chunk);
             }
         } else if !meta.learners.contains(&server) {
-            let (version, config) = (meta.version, meta.config);
-            self.cluster.queue_event(server, applied, ServerEvent::NotMember { chunk, version, config });
-            self.replication.gc.stale_of_size(
-                server,
-                (chunk, self.state.replica_bytes(meta)),
-                applied,
-                self.now.mono,
-            );
+            self.retire_replica(applied, chunk, meta, server);
+            self.replication.gc.set_stale_size(server, chunk, self.state.replica_bytes(meta));
             // A conversion is no sign of trouble, so the hourly limit does not apply.
             if meta.is_coded() && !self.replication.gc.is_surplus(server, chunk) {
-                self.replication.gc.converted(&self.state, server, (chunk, meta), applied, self.now.mono);
+                self.replication.gc.converted(&self.state, server, chunk, meta);
             }
         }
     }

@@ -76,10 +76,7 @@ impl Confirmed {
     /// Revokes all confirmations of a chunk.
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.near.remove(chunk.0);
-        let far: Vec<_> = self.far.range((chunk, 0)..=(chunk, usize::MAX)).map(|(key, _)| *key).collect();
-        for key in far {
-            self.far.remove(&key);
-        }
+        self.far.extract_if((chunk, 0)..=(chunk, usize::MAX), |_, _| true).for_each(drop);
     }
 
     /// Carries the confirmations over from the `old` members to the `new` ones, and confirms those in `built`.

@@ -27,22 +27,15 @@ fn describe(
     let blocks = conflict.blocks.to_vec();
     let start = conflict.slot.index.0.saturating_mul(state.ns.chunk_size().bytes().into());
     let offset = start.saturating_add(blocks.first().map_or(0, |block| u64::from(block * BLOCK_SIZE)));
+    let (losers, unsaved) = (names(&conflict.losers), names(&conflict.unsaved));
     let (severity, mut outcome) = if conflict.is_undecided() {
-        (
-            Severity::Error,
-            "there is no majority, so reads and writes there fail until you choose a version".to_owned(),
-        )
+        let outcome = "there is no majority, so reads and writes there fail until you choose a version";
+        (Severity::Error, outcome.to_owned())
     } else {
-        (
-            Severity::Warning,
-            format!("the data on {} is outvoted, and is kept for inspection", names(&conflict.losers)),
-        )
+        (Severity::Warning, format!("the data on {losers} is outvoted, and is kept for inspection"))
     };
     if !conflict.unsaved.is_empty() {
-        outcome += &format!(
-            "; the replica on {} stays out of service until the conflict is released",
-            names(&conflict.unsaved)
-        );
+        outcome += &format!("; the replica on {unsaved} stays out of service until the conflict is released");
     }
     let count = if blocks.len() == 1 { "1 block".to_owned() } else { format!("{} blocks", blocks.len()) };
     let message = format!(
@@ -78,7 +71,7 @@ impl Context<'_> {
     }
 
     pub(super) fn available_winners(&self, dispute: &Dispute) -> impl Iterator<Item = ServerNum> {
-        dispute.winners.iter().copied().filter(|server| self.cluster.servers().is_up(*server, self.now.mono))
+        dispute.winners.iter().copied().filter(|server| self.is_up(*server))
     }
 
     /// Returns whether the chunk has a disputed block whose winning version is on a running server.
@@ -116,11 +109,8 @@ impl Core {
     ) -> bool {
         let Some(meta) = self.state.chunks.get(id.chunk) else { return false };
         if saved.is_empty() {
-            self.report_unlogged(
-                id.chunk,
-                &meta,
-                "no server could save its version: check their disks and free space",
-            );
+            let remedy = "no server could save its version: check their disks and free space";
+            self.report_unlogged(id.chunk, &meta, remedy);
             return false;
         }
         let slot = self.state.visible_slot(id.chunk, &meta);

@@ -44,12 +44,6 @@ impl Damage {
         self.failed.is_empty()
     }
 
-    /// Returns the incarnation of the server that reported a failure at this version.
-    fn failed(&self, chunk: ChunkId, version: ChunkVersion, server: ServerNum) -> Option<Incarnation> {
-        let report = self.failed.get(&(chunk, server)).filter(|report| report.0 == version);
-        report.map(|report| report.1)
-    }
-
     /// Drops the reports of a chunk that has new members or a new version.
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         remove_members(&mut self.failed, chunk);
@@ -65,8 +59,7 @@ impl Context<'_> {
 
     /// Returns the chunk's unrecoverable blocks as reported by a server, if it is up.
     fn unrecoverable_blocks(&self, chunk: ChunkId, server: ServerNum) -> Vec<u32> {
-        let up = self.cluster.servers().is_up(server, self.now.mono);
-        let live = self.cluster.servers().get(server).filter(|_| up);
+        let live = self.cluster.servers().get_up(server, self.now.mono);
         let blocks = live.into_iter().flat_map(|live| &live.scrub.blocks);
         let mut blocks: Vec<u32> = blocks.filter(|(of, _)| *of == chunk).map(|(_, block)| *block).collect();
         blocks.sort_unstable();
@@ -143,10 +136,8 @@ impl ReplicaView<'_> {
     }
 
     pub(crate) fn has_failed(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
-        let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else {
-            return false;
-        };
-        self.fault(chunk, meta, at, server) == Some(ReplicaFault::Failed)
+        let at = meta.layout.replicas().iter().position(|member| member == server);
+        at.and_then(|at| self.fault(chunk, meta, at, server)) == Some(ReplicaFault::Failed)
     }
 
     /// Returns whether a member's replica is unreadable or missing, or has unrecoverable blocks.
@@ -170,9 +161,10 @@ impl ReplicaView<'_> {
     ) -> Option<ReplicaFault> {
         let member_state = self.member_state(chunk, meta, at, server);
         // A report from an earlier process does not count: the replica may work after a restart.
-        let report = self.replication.damage.failed(chunk, meta.version, server);
+        let report =
+            self.replication.damage.failed.get(&(chunk, server)).filter(|(of, _)| *of == meta.version);
         let live = self.cluster.servers().get(server);
-        let failed = report.is_some_and(|then| live.is_some_and(|live| live.is_of_boot(then)));
+        let failed = report.is_some_and(|(_, then)| live.is_some_and(|live| live.is_of_boot(*then)));
         if member_state != MemberState::Gone && failed {
             return Some(ReplicaFault::Failed);
         }

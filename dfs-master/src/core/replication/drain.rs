@@ -23,7 +23,6 @@ impl ReplicaView<'_> {
     /// Returns whether the server is down and was emptied on purpose, so that nothing waits for it.
     pub(crate) fn is_gone(&self, server: ServerNum) -> bool {
         let is_empty = || self.is_removable(server) && self.state.discarded_replicas_on(server) == 0;
-        !self.cluster.servers().is_up(server, self.now.mono)
-            && (self.cluster.is_unlisted(self.state, server, self.now.mono) || is_empty())
+        !self.is_up(server) && (self.cluster.is_unlisted(self.state, server, self.now.mono) || is_empty())
     }
 }

@@ -11,7 +11,7 @@ use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
 use super::fragments::PieceFault;
-use super::{context, remove_members};
+use super::{context, keys_of_chunk, remove_members};
 use crate::core::Core;
 use crate::core::state::chunks::ChunkMeta;
 
@@ -56,16 +56,13 @@ impl Suspicions {
 
     /// Returns whether another member of the chunk is also suspected.
     fn other(&self, chunk: ChunkId, server: ServerNum, now: Micros) -> bool {
-        let of_chunk = self.table.range((chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX)));
-        of_chunk.into_iter().any(|((_, other), suspect)| {
-            *other != server && now.ms_since(suspect.last) <= SUSPICION_EXPIRY_MS
-        })
+        let mut others = self.table.range(keys_of_chunk(chunk)).filter(|((_, other), _)| *other != server);
+        others.any(|(_, suspect)| now.ms_since(suspect.last) <= SUSPICION_EXPIRY_MS)
     }
 
     fn are_partitioned(&self, one: ServerNum, other: ServerNum, now: Micros) -> bool {
-        self.partitioned
-            .get(&(one.min(other), one.max(other)))
-            .is_some_and(|at| now.ms_since(*at) <= SUSPICION_EXPIRY_MS)
+        let since = self.partitioned.get(&(one.min(other), one.max(other)));
+        since.is_some_and(|at| now.ms_since(*at) <= SUSPICION_EXPIRY_MS)
     }
 
     fn mark_partitioned(&mut self, one: ServerNum, other: ServerNum, now: Micros) {
@@ -76,21 +73,6 @@ impl Suspicions {
     /// Drops the suspicions about a chunk's members.
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         remove_members(&mut self.table, chunk);
-    }
-
-    /// Records a report. Returns how long the member has been suspected, if that is `enough_ms` and it is to blame.
-    fn report(
-        &mut self,
-        chunk: ChunkId,
-        server: ServerNum,
-        enough_ms: u64,
-        is_from_client: bool,
-        now: Micros,
-    ) -> Option<u64> {
-        let suspected_ms = self.add(chunk, server, now);
-        // A primary waits for its secondaries, so its report about one of them outweighs a client's about the primary.
-        let blame_elsewhere = is_from_client && self.other(chunk, server, now);
-        (suspected_ms >= enough_ms && !blame_elsewhere).then_some(suspected_ms)
     }
 }
 
@@ -196,8 +178,13 @@ impl Core {
             self.replication.suspicions.remove_chunk(chunk);
             return false;
         }
-        let verdict = self.replication.suspicions.report(chunk, server, enough_ms, is_from_client, now);
-        let Some(suspected_ms) = verdict.filter(|_| meta.layout.replicas().len() > 1) else { return false };
+        let suspicions = &mut self.replication.suspicions;
+        let suspected_ms = suspicions.add(chunk, server, now);
+        // A primary waits for its secondaries, so its report about one of them outweighs a client's about the primary.
+        let blame_elsewhere = is_from_client && suspicions.other(chunk, server, now);
+        if suspected_ms < enough_ms || blame_elsewhere || meta.layout.replicas().len() <= 1 {
+            return false;
+        }
         let is_full = self.cluster.is_full(server);
         let why = if is_full { "out of space" } else { "unresponsive" };
         log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \

@@ -25,7 +25,7 @@ use dfs_proto::units::Micros;
 
 use self::awaited::Awaited;
 use self::waves::Idle;
-use super::{Context, ReplicaView, Replication, context};
+use super::{ByServer, Context, ReplicaView, Replication, context};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
@@ -42,13 +42,13 @@ const RETRY_MS: u64 = 10_000;
 const RECORD_CHUNKS: usize = 2048;
 
 /// The version and write epoch that a finalization applies to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct WriteEpoch {
     pub(crate) version: ChunkVersion,
     pub(crate) open_num: OpenNum,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Job {
     epoch: WriteEpoch,
     since: Micros,
@@ -68,9 +68,10 @@ struct Job {
 }
 
 /// Why a chunk is finalized.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum FinalizeReason {
     /// It has no writer.
+    #[default]
     Idle,
     /// It is finalized only to be dropped as a hole, while its file is being written.
     Hole,
@@ -97,7 +98,7 @@ pub(crate) struct Finalizer {
     jobs: BTreeMap<ChunkId, Job>,
     /// The chunks whose jobs have got a result since the last record. A job that was cancelled since has taken its result along.
     complete: Vec<ChunkId>,
-    awaited: Awaited,
+    awaited: BTreeMap<ChunkId, Awaited>,
     /// Chunks whose members may refuse writes of the logged write epoch. The next writer gets a new one.
     tried: BTreeSet<ChunkId>,
     /// Finalized chunks whose members need new back-references.
@@ -119,7 +120,7 @@ impl Finalizer {
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.reset(chunk);
         self.writers.remove(&chunk);
-        self.awaited.remove_chunk(chunk);
+        self.awaited.remove(&chunk);
         self.reconfigured.remove(&chunk);
     }
 
@@ -196,11 +197,6 @@ impl Finalizer {
         }
     }
 
-    /// Returns whether members may refuse writes of the logged write epoch.
-    fn is_refused(&self, chunk: ChunkId) -> bool {
-        self.tried.contains(&chunk)
-    }
-
     /// Queues an idle chunk. Returns false if the queue is full.
     pub(crate) fn schedule(&mut self, chunk: ChunkId, due: Micros) -> bool {
         self.idle.add(chunk, due)
@@ -222,11 +218,6 @@ impl Finalizer {
         self.jobs.get(&chunk)?.extent
     }
 
-    /// Returns whether the chunk must be finalized before its next backfill.
-    pub(super) fn defers_backfill(&self, chunk: ChunkId) -> bool {
-        self.awaited.defers_backfill(chunk)
-    }
-
     #[must_use]
     pub(crate) fn diverged(&self) -> u64 {
         self.diverged
@@ -245,11 +236,8 @@ impl Finalizer {
         };
         let Some(CloseAnswer::Closed { digest, seq, blocks, extent }) = reply else {
             log::debug!("chunk {chunk}: {server} refused to finalize it: {reply:?}");
-            return Progress::Refused(if let Some(CloseAnswer::Refused(status)) = reply {
-                Some(status)
-            } else {
-                None
-            });
+            let status = if let Some(CloseAnswer::Refused(status)) = reply { Some(status) } else { None };
+            return Progress::Refused(status);
         };
         let (primary_digest, primary_seq) = *job.primary_state.get_or_insert((digest, seq));
         job.pending.remove(&server);
@@ -290,7 +278,7 @@ impl Finalizer {
     fn expire(&mut self, durable: LogIndex, now: Micros) {
         self.opened.retain(|_, index| *index > durable);
         self.finalized.retain(|_, index| *index > durable);
-        self.awaited.expire(now);
+        self.awaited.retain(|_, entry| !entry.is_expired(now));
     }
 
     /// Returns whether a client may have a valid write capability for an open chunk, or unsynced writes in it.
@@ -314,7 +302,7 @@ impl Finalizer {
     pub(crate) fn must_reopen(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         // A recovery admits no writer anyway, and an adoption would take a further epoch for a write.
         let has_contents = meta.content_epoch().is_some() && meta.is_active() && !planted!(ContentEpochKept);
-        !meta.open || has_contents || self.is_refused(chunk)
+        !meta.open || has_contents || self.tried.contains(&chunk)
     }
 
     /// Cancels the chunk's finalization, if one is in progress.
@@ -327,17 +315,18 @@ impl Finalizer {
     /// Ends a failed finalization and schedules a retry. Some members may have finalized their replicas.
     pub(crate) fn finalize_failed(&mut self, chunk: ChunkId, now: Micros) {
         self.jobs.remove(&chunk);
-        let due = now.plus_ms(RETRY_MS);
-        self.schedule(chunk, due);
+        self.schedule(chunk, now.plus_ms(RETRY_MS));
     }
 }
 
 /// The next step of a finalization after a member's reply.
 #[derive(Debug)]
 enum Progress {
+    /// Further replies are outstanding, or this one is outdated.
     Wait,
     /// The primary has replied, so these members are next.
     Secondaries(Vec<ServerNum>),
+    /// The finalization must be retried.
     Failed,
     /// The member has not finalized its replica, with its reason if it gave one.
     Refused(Option<Status>),
@@ -347,19 +336,16 @@ enum Progress {
     WritesRefused,
     /// All members have their new back-references.
     Updated,
+    /// The chunk is empty, and leaves its file.
     Hole(FinalizedChunk),
     /// The job has its result. `is_due`: the record must not wait for the next tick.
-    Finalized {
-        is_due: bool,
-    },
+    Finalized { is_due: bool },
 }
 
 /// Returns whether an empty chunk can become a hole: it has lost no data, and is not shared.
 fn becomes_hole(state: &State, chunk: ChunkId) -> bool {
-    state
-        .chunks
-        .get(chunk)
-        .is_some_and(|meta| meta.lossy == ChunkVersion(0) && !state.is_immutable(chunk, &meta))
+    let meta = state.chunks.get(chunk);
+    meta.is_some_and(|meta| meta.lossy == ChunkVersion(0) && !state.is_immutable(chunk, &meta))
 }
 
 impl ReplicaView<'_> {
@@ -405,18 +391,8 @@ impl Replication {
         let primary =
             meta.layout.replicas().primary().filter(|_| self.view(cx).all_serve(chunk, meta, None))?;
         let epoch = WriteEpoch { version: meta.version, open_num: meta.open_num };
-        let job = Job {
-            epoch,
-            since: cx.now.mono,
-            pending: meta.layout.replicas().iter().collect(),
-            sent_to_secondaries: false,
-            primary_state: None,
-            extent: None,
-            why,
-            is_in_wave: false,
-            result: None,
-        };
-        self.finalizer.jobs.insert(chunk, job);
+        let pending = meta.layout.replicas().iter().collect();
+        self.finalizer.jobs.insert(chunk, Job { epoch, since: cx.now.mono, pending, why, ..Job::default() });
         Some(primary)
     }
 
@@ -463,17 +439,14 @@ impl Core {
         chunks: impl IntoIterator<Item = ChunkId>,
         why: FinalizeReason,
     ) {
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_server = ByServer::new();
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.engine.hold().is_active()) else {
                 continue;
             };
-            match self
-                .replicas()
-                .can_finalize(chunk, &meta)
-                .then(|| self.replication.begin_finalize(context!(self), chunk, &meta, why))
-                .flatten()
-            {
+            let can_finalize = self.replicas().can_finalize(chunk, &meta);
+            let begin = || self.replication.begin_finalize(context!(self), chunk, &meta, why);
+            match can_finalize.then(begin).flatten() {
                 Some(primary) => by_server.entry(primary).or_default().push(chunk),
                 None => self.recover_on_demand(chunk, &meta),
             }
@@ -481,28 +454,23 @@ impl Core {
         self.send_finalize(by_server);
     }
 
-    pub(crate) fn send_finalize(&mut self, by_server: BTreeMap<ServerNum, Vec<ChunkId>>) {
+    pub(crate) fn send_finalize(&mut self, by_server: ByServer) {
         let term = self.term();
         for (server, all) in by_server {
             for part in all.chunks(COMMAND_BATCH) {
-                let (named, chunks): (Vec<_>, _) = part
-                    .iter()
-                    .filter_map(|chunk| self.replication.finalize_order(&self.state, *chunk))
-                    .unzip();
+                let order = |chunk: &ChunkId| self.replication.finalize_order(&self.state, *chunk);
+                let (named, chunks): (Vec<_>, _) = part.iter().filter_map(order).unzip();
                 let pending_call = PendingCall::Finalize { server, chunks: named.clone() };
-                if !self.call(
-                    server,
-                    &Close { term, chunks },
-                    pending_call,
-                    COMMAND_DEADLINE_MS,
-                    self.state.applied,
-                ) {
-                    named.iter().for_each(|(chunk, _)| {
-                        self.replication.finalizer.finalize_failed(*chunk, self.now.mono)
-                    });
+                let request = Close { term, chunks };
+                if !self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
+                    named.iter().for_each(|(chunk, _)| self.retry_finalize(*chunk));
                 }
             }
         }
+    }
+
+    fn retry_finalize(&mut self, chunk: ChunkId) {
+        self.replication.finalizer.finalize_failed(chunk, self.now.mono);
     }
 
     pub(crate) fn finalize_completed(
@@ -513,7 +481,7 @@ impl Core {
     ) {
         let failure = result.as_ref().err().copied();
         let mut replies = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_server = ByServer::new();
         let (mut holes, mut must_log) = (Vec::new(), false);
         for &(chunk, epoch) in chunks {
             match self.replication.finalizer.replied(&self.state, (chunk, epoch), server, replies.next()) {
@@ -521,22 +489,20 @@ impl Core {
                 Progress::Secondaries(others) => {
                     others.into_iter().for_each(|other| by_server.entry(other).or_default().push(chunk));
                 }
-                Progress::Failed => self.replication.finalizer.finalize_failed(chunk, self.now.mono),
+                Progress::Failed => self.retry_finalize(chunk),
                 Progress::Refused(refusal) => {
-                    self.replication.finalizer.finalize_failed(chunk, self.now.mono);
-                    match (refusal, failure) {
+                    self.retry_finalize(chunk);
+                    if refusal == Some(Status::NoChunk) {
                         // A committed size marks the chunk as written, and no client may ever request its recovery.
-                        (Some(Status::NoChunk), _) => self.missing(chunk, server),
-                        (Some(status), _) | (_, Some(status)) => {
-                            self.member_failed_to_finalize(chunk, server, status)
-                        }
-                        (None, None) => {}
+                        self.missing(chunk, server);
+                    } else if let Some(status) = refusal.or(failure) {
+                        self.member_failed_to_finalize(chunk, server, status);
                     }
                 }
                 Progress::Differs => self.replicas_differ(chunk, server),
                 Progress::WritesRefused => {
                     self.coherence.resolve_abandoned_writes(chunk);
-                    self.replication.finalizer.finalize_failed(chunk, self.now.mono);
+                    self.retry_finalize(chunk);
                 }
                 Progress::Updated => self.replication.finalizer.remove_chunk(chunk),
                 Progress::Hole(hole) => holes.push(hole),
@@ -548,9 +514,7 @@ impl Core {
             self.log_finalized();
         }
         if !holes.is_empty() && !self.propose_own(Command::DropHoles { chunks: holes.clone() }) {
-            holes
-                .iter()
-                .for_each(|hole| self.replication.finalizer.finalize_failed(hole.chunk, self.now.mono));
+            holes.iter().for_each(|hole| self.retry_finalize(hole.chunk));
         }
     }
 
@@ -561,14 +525,13 @@ impl Core {
             complete.drain(..).filter_map(|chunk| jobs.get_mut(&chunk)?.result.take()).unzip();
         self.log_counts(counts.into_iter().flatten());
         if !done.is_empty() && !self.propose_own(Command::FinalizeChunks { chunks: done.clone() }) {
-            done.iter()
-                .for_each(|done| self.replication.finalizer.finalize_failed(done.chunk, self.now.mono));
+            done.iter().for_each(|done| self.retry_finalize(done.chunk));
         }
     }
 
     /// Starts a recovery for members that applied the same writes but have different digests.
     fn replicas_differ(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.replication.finalizer.finalize_failed(chunk, self.now.mono);
+        self.retry_finalize(chunk);
         if self.replication.comparisons.is_known_to_differ(chunk) {
             return;
         }
@@ -592,7 +555,7 @@ impl Core {
                 self.replication.finalizer.remove_chunk(done.chunk);
                 self.coherence.resolve_abandoned_writes(done.chunk);
             } else {
-                self.replication.finalizer.finalize_failed(done.chunk, self.now.mono);
+                self.retry_finalize(done.chunk);
             }
         }
     }

@@ -26,9 +26,9 @@ const TRACKED_MAX: usize = 65_536;
 pub(crate) enum PieceFault {
     /// Its disk is read-only.
     Stranded,
-    Corrupt {
-        block: u32,
-    },
+    /// This block fails its checksum.
+    Corrupt { block: u32 },
+    /// It is unreadable or missing.
     Failed,
 }
 
@@ -277,9 +277,7 @@ impl ReplicaView<'_> {
             (MemberState::Gone, _) if self.state.servers.is_removed(server) => PieceState::Lost,
             (MemberState::Gone, _) => PieceState::Offline,
             // A server that is registered again after its lease has ended still has to list its files.
-            (MemberState::Unconfirmed, _) if !self.cluster.servers().is_up(server, self.now.mono) => {
-                PieceState::Offline
-            }
+            (MemberState::Unconfirmed, _) if !self.is_up(server) => PieceState::Offline,
             (MemberState::Unconfirmed, _) | (_, Some(PieceFault::Failed)) => PieceState::Lost,
             (MemberState::Waiting, _) => PieceState::Waiting,
             (MemberState::Serving(boot), Some(PieceFault::Corrupt { .. })) => {
@@ -292,12 +290,9 @@ impl ReplicaView<'_> {
     pub(crate) fn health(&self, chunk: ChunkId, meta: &ChunkMeta, stripe: &Stripe) -> Health {
         let state = |fragment: Fragment| self.piece_state(fragment.id, meta, 0, fragment.server);
         let replicas = meta.layout.replicas().iter().enumerate();
+        let fragments = stripe.fragments.iter().map(|fragment| fragment.map_or(PieceState::Lost, state));
         Health {
-            fragments: stripe
-                .fragments
-                .iter()
-                .map(|fragment| fragment.map_or(PieceState::Lost, state))
-                .collect(),
+            fragments: fragments.collect(),
             replicas: replicas.map(|(at, server)| self.piece_state(chunk, meta, at, server)).collect(),
             needed: stripe.shape.code.data.into(),
         }

@@ -23,6 +23,7 @@ use self::aged::Aged;
 use self::rate_limit::DeletionLimit;
 use self::reclaim::Reclaim;
 use self::trash::TrashDemand;
+use super::keys_of_chunk;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::sizes::ChunkSizes;
@@ -124,20 +125,13 @@ impl Gc {
 
     /// Returns the last records that are older than the delay, and than the delay of servers that are short of space.
     pub(super) fn age(&mut self, now: Micros, applied: LogIndex, delay_ms: u64) -> (LogIndex, LogIndex) {
-        (
-            self.old.advance(now, applied, delay_ms),
-            self.soon.advance(now, applied, delay_ms.min(SHORT_DELAY_MS)),
-        )
+        let old = self.old.advance(now, applied, delay_ms);
+        (old, self.soon.advance(now, applied, delay_ms.min(SHORT_DELAY_MS)))
     }
 
     /// Adds a replica of unknown size to a server's pending deletions.
     pub(crate) fn add_unsized(&mut self, server: ServerNum, chunk: ChunkId) {
         self.reclaim.add(server, chunk, None);
-    }
-
-    /// Returns whether a writer needs space that awaits deletion.
-    pub(crate) fn is_urgent(&self, now: Micros) -> bool {
-        self.reclaim.is_urgent(now)
     }
 
     /// Returns the next batch of unfinished tombstones of records up to `limit`. Wraps around after the last.
@@ -160,27 +154,14 @@ impl Gc {
         }
     }
 
-    /// Records a stale replica that a graceful removal has left.
-    pub(super) fn left(
-        &mut self,
-        server: ServerNum,
-        (chunk, bytes): (ChunkId, u64),
-        index: LogIndex,
-        now: Micros,
-    ) {
-        self.stale_of_size(server, (chunk, bytes), index, now);
+    /// Records that a graceful removal has left a stale replica of this size.
+    pub(super) fn left(&mut self, server: ServerNum, chunk: ChunkId, bytes: u64) {
+        self.set_stale_size(server, chunk, bytes);
         self.set_stale_reason(server, chunk, StaleReason::Left);
     }
 
-    /// Like [`Self::stale`], and lets the rebalancer count the replica's space as free.
-    pub(super) fn stale_of_size(
-        &mut self,
-        server: ServerNum,
-        (chunk, bytes): (ChunkId, u64),
-        index: LogIndex,
-        now: Micros,
-    ) {
-        self.stale(server, chunk, index, now);
+    /// Lets the rebalancer count a stale replica's space as free.
+    pub(super) fn set_stale_size(&mut self, server: ServerNum, chunk: ChunkId, bytes: u64) {
         if self.stale.contains_key(&(chunk, server)) {
             self.reclaim.set_left(server, chunk, bytes.try_into().ok());
         }
@@ -199,7 +180,7 @@ impl Gc {
 
     /// Returns the number of stale replicas that the hourly deletion limit defers.
     pub(crate) fn held(&self) -> u64 {
-        self.rate_limit.held()
+        self.rate_limit.held
     }
 
     /// Counts the deletions in flight that are subject to the hourly limit.
@@ -227,15 +208,8 @@ impl Gc {
     }
 
     /// Like [`Self::left`], for a replica of a chunk that is or was coded. Also records its size.
-    pub(super) fn converted(
-        &mut self,
-        state: &State,
-        server: ServerNum,
-        (chunk, meta): (ChunkId, &ChunkMeta),
-        index: LogIndex,
-        now: Micros,
-    ) {
-        self.left(server, (chunk, state.replica_bytes(meta)), index, now);
+    pub(super) fn converted(&mut self, state: &State, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) {
+        self.left(server, chunk, state.replica_bytes(meta));
         if let Some(stale) = self.stale.get_mut(&(chunk, server)).filter(|stale| stale.former_bytes == 0) {
             stale.former_bytes =
                 state.stored_bytes(meta, state.chunk_bytes(meta)).try_into().unwrap_or(u32::MAX);
@@ -258,7 +232,7 @@ impl Gc {
 
     /// Returns the servers that have a stale replica of the chunk.
     pub(crate) fn stale_holders(&self, chunk: ChunkId) -> impl Iterator<Item = ServerNum> + '_ {
-        self.stale.range((chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX))).map(|((_, server), _)| *server)
+        self.stale.range(keys_of_chunk(chunk)).map(|((_, server), _)| *server)
     }
 
     /// Counts the stale replicas of each server.

@@ -46,23 +46,6 @@ impl Intents {
         self.moves.remove(&chunk);
     }
 
-    /// Returns the least useful of a recovery's identical `members`, if the chunk is being shed and they exceed its goal.
-    pub(super) fn next_to_shed(
-        &self,
-        cx: &Context<'_>,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        members: impl ExactSizeIterator<Item = ServerNum>,
-    ) -> Option<ServerNum> {
-        if !self.is_shed(chunk)
-            || members.len() <= cx.state.goal_of(meta)
-            || cx.state.is_uncompared(chunk, meta)
-        {
-            return None;
-        }
-        cx.least_useful(chunk, meta, &members.collect::<Vec<_>>())
-    }
-
     /// Returns the old server of a move whose new server has become a member.
     pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
         let (from, to) = *self.moves.get(&chunk)?;
@@ -90,13 +73,8 @@ impl Context<'_> {
         members: &[ServerNum],
         chosen: ServerNum,
     ) -> ServerNum {
-        let version = self
-            .state
-            .ns
-            .neighbours(chunk, meta)
-            .by_distance()
-            .next()
-            .and_then(|it| self.state.chunks.get(it));
+        let nearest = self.state.ns.neighbours(chunk, meta).by_distance().next();
+        let version = nearest.and_then(|it| self.state.chunks.get(it));
         let shares = |server: ServerNum| {
             version.as_ref().is_some_and(|it| it.layout.replicas().contains(server))
                 && self.cluster.has_reflinks(server)

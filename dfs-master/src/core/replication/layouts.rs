@@ -3,11 +3,8 @@
 //! The replicas of a coded chunk leave without a withdrawal, because any that still serves has the right data. That ends
 //! when the chunk is decoded, which therefore waits until every former member has had its event or lost its lease (I7).
 
-use std::collections::BTreeMap;
-
 use dfs_proto::control::{FRAGMENT_VERSION, ReplicaInfo, ServerEvent};
-use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, Seq, ServerNum};
-use dfs_proto::units::Micros;
+use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, ServerNum};
 
 use super::{Context, ReplicaEvent, ReplicaView, Replication};
 use crate::core::Core;
@@ -15,10 +12,6 @@ use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::{ChunkMeta, Fragment, Members};
 use crate::core::state::command::Command;
 use crate::core::state::storage::{Basis, StorageCommand};
-
-/// When each coded chunk last lost a replica, for as long as that one may serve.
-#[derive(Debug, Default)]
-pub(super) struct Departures(BTreeMap<ChunkId, Micros>);
 
 impl Context<'_> {
     /// Returns twice the longest lease of a server, which leaves time for clock drift.
@@ -29,7 +22,7 @@ impl Context<'_> {
 
 impl ReplicaView<'_> {
     pub(crate) fn may_former_members_serve(&self, chunk: ChunkId) -> bool {
-        let since = self.replication.departures.0.get(&chunk).copied().unwrap_or(self.engine.elected());
+        let since = self.replication.departures.get(&chunk).copied().unwrap_or(self.engine.elected());
         self.now.mono.ms_since(since) < self.departure_ms()
     }
 }
@@ -37,7 +30,7 @@ impl ReplicaView<'_> {
 impl Replication {
     pub(crate) fn expire_departures(&mut self, cx: &Context<'_>) {
         let (now, most_ms) = (cx.now.mono, cx.departure_ms());
-        self.departures.0.retain(|_, at| now.ms_since(*at) < most_ms);
+        self.departures.retain(|_, at| now.ms_since(*at) < most_ms);
     }
 }
 
@@ -45,10 +38,8 @@ impl Core {
     /// Proposes the removal of replicas of a coded chunk.
     pub(crate) fn drop_replicas(&mut self, chunk: ChunkId, meta: &ChunkMeta, leaving: &[ServerNum]) {
         let members = meta.layout.replicas().iter().filter(|server| !leaving.contains(server)).collect();
-        self.propose_own(Command::Storage(StorageCommand::SetReplicas {
-            basis: Basis::of(chunk, meta),
-            members,
-        }));
+        let basis = Basis::of(chunk, meta);
+        self.propose_own(Command::Storage(StorageCommand::SetReplicas { basis, members }));
     }
 
     /// Raises a coded chunk's configuration to that of a replica from records which a restored log lacks. Its server refuses
@@ -87,11 +78,10 @@ impl Core {
         let (old, new): (Members, Members) = (*before.layout.replicas(), *meta.layout.replicas());
         self.replication.confirmed.replace(chunk, (&old, &new), built);
         for server in old.iter().filter(|server| !new.contains(*server)) {
-            let (version, config) = (meta.version, meta.config);
-            self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
-            self.replication.departures.0.insert(chunk, self.now.mono);
+            self.retire_replica(index, chunk, &meta, server);
+            self.replication.departures.insert(chunk, self.now.mono);
             self.replication.clear_piece_fault(chunk, server);
-            self.replication.gc.converted(&self.state, server, (chunk, &meta), index, self.now.mono);
+            self.replication.gc.converted(&self.state, server, chunk, &meta);
             if before.is_coded() {
                 self.replication.gc.surplus(server, chunk);
                 self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server });
@@ -102,8 +92,7 @@ impl Core {
                 ServerEvent::NotMember { chunk: gone.id, version: FRAGMENT_VERSION, config: ConfigNum(1) };
             self.cluster.queue_event(gone.server, index, event);
         }
-        let config = self.replicas().active_config(chunk, &meta, Vec::new(), Seq(0));
-        self.notify_confirmed(index, &config, &new, None);
+        self.notify_members(index, chunk, &meta);
         for server in new.iter().filter(|server| !old.contains(*server)) {
             self.replication.gc.not_stale(server, chunk);
             self.replica_event(chunk, ReplicaEvent::Added { meta: &meta, server });

@@ -2,10 +2,9 @@
 //!
 //! Invariant: a chunk does not wait for such a server if fewer replicas than a write needs remain elsewhere.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use dfs_proto::ids::{ChunkId, ServerNum};
 
+use super::recovery::Process;
 use super::{Context, ReplicaView, Replication};
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
@@ -14,26 +13,17 @@ use crate::core::state::chunks::ChunkMeta;
 /// be the last good replica a moment later.
 const STAY_AT_LEAST: usize = 2;
 
-/// Replicas that are expected back from maintenance.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AwaitedReturns {
-    /// Members that were excluded during their maintenance. Their replicas still count towards the goal, so they are
-    /// not re-replicated. A new leader does not know of them, and re-replicates.
-    excluded: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
-}
-
-impl AwaitedReturns {
-    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
-        self.excluded.remove(&chunk);
+impl Replication {
+    /// Stops counting the excluded replicas of servers whose maintenance has ended.
+    pub(crate) fn stop_awaiting_returns(&mut self, state: &State) {
+        self.awaited_returns.retain(|_, excluded| {
+            excluded.retain(|server| state.servers.maintenance(*server).is_some());
+            !excluded.is_empty()
+        });
     }
 
     /// Records the servers in maintenance that a new configuration with `members` excludes.
-    pub(super) fn note_maintenance_exclusions(
-        &mut self,
-        state: &State,
-        chunk: ChunkId,
-        members: &[ServerNum],
-    ) {
+    pub(super) fn await_returns(&mut self, state: &State, chunk: ChunkId, members: &[ServerNum]) {
         if state.no_server_in_maintenance() {
             return;
         }
@@ -41,7 +31,7 @@ impl AwaitedReturns {
         let goes = |server: &ServerNum| !members.contains(server) && state.is_in_maintenance(*server);
         let gone: Vec<ServerNum> = meta.layout.holders().filter(goes).collect();
         if !gone.is_empty() {
-            self.excluded.entry(chunk).or_default().extend(gone);
+            self.awaited_returns.entry(chunk).or_default().extend(gone);
         }
     }
 }
@@ -49,21 +39,16 @@ impl AwaitedReturns {
 impl Context<'_> {
     /// Sorts members in maintenance last, so that they do not become the primary. Removes them instead if the chunk is
     /// being written and enough others remain.
-    pub(super) fn put_maintained_last<T>(
-        &self,
-        chunk: ChunkId,
-        members: &mut Vec<T>,
-        server: impl Fn(&T) -> ServerNum,
-    ) {
+    pub(super) fn put_maintained_last(&self, chunk: ChunkId, members: &mut Vec<Process>) {
         if self.state.no_server_in_maintenance() {
             return;
         }
         let written = self.state.chunks.get(chunk).filter(|meta| self.has_writer(meta));
-        let stays = members.iter().filter(|member| !self.state.is_in_maintenance(server(member))).count();
+        let stays = members.iter().filter(|member| !self.state.is_in_maintenance(member.server)).count();
         if written.is_some_and(|meta| self.is_enough(&meta, stays)) {
-            members.retain(|member| !self.state.is_in_maintenance(server(member)));
+            members.retain(|member| !self.state.is_in_maintenance(member.server));
         } else {
-            members.sort_by_key(|member| self.state.is_in_maintenance(server(member)));
+            members.sort_by_key(|member| self.state.is_in_maintenance(member.server));
         }
     }
 
@@ -85,7 +70,7 @@ impl ReplicaView<'_> {
         if in_service.len() < self.state.min_write(meta) {
             return in_service.len();
         }
-        let excluded = self.replication.maintenance.excluded.get(&chunk);
+        let excluded = self.replication.awaited_returns.get(&chunk);
         let returning =
             excluded.map_or(0, |excluded| excluded.iter().filter(|s| !meta.layout.is_held_by(**s)).count());
         in_service.len() + in_maintenance.len() + returning
@@ -104,16 +89,5 @@ impl ReplicaView<'_> {
         let led = meta.layout.replicas().primary().is_some_and(|server| goes(&server));
         meta.layout.holders().any(|server| goes(&server))
             && (self.is_enough(meta, stays) || (led && stays > 0))
-    }
-}
-
-impl Replication {
-    /// Stops counting the excluded replicas of servers whose maintenance has ended.
-    pub(crate) fn stop_awaiting_returns(&mut self, state: &State) {
-        let servers = &state.servers;
-        self.maintenance.excluded.retain(|_, excluded| {
-            excluded.retain(|server| servers.maintenance(*server).is_some());
-            !excluded.is_empty()
-        });
     }
 }

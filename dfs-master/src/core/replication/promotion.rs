@@ -22,8 +22,7 @@ pub(crate) struct Promotion {
 impl Context<'_> {
     /// Returns whether the learner is already a member. Its primary must then not continue without it.
     fn is_promoted(&self, request: &LearnerReady) -> bool {
-        let meta = self.state.chunks.get(request.chunk);
-        meta.is_some_and(|meta| {
+        self.state.chunks.get(request.chunk).is_some_and(|meta| {
             meta.version == request.version
                 && meta.config > request.config
                 && meta.layout.replicas().contains(request.learner.server)
@@ -48,9 +47,8 @@ impl Context<'_> {
         {
             return Err(Status::NoChunk);
         }
-        let servers = self.cluster.servers();
-        let live = servers.get(learner.server).filter(|live| live.boot == Some(learner.boot));
-        Ok(live.filter(|_| servers.is_up(learner.server, self.now.mono)).map(|live| live.incarnation))
+        let live = self.cluster.servers().get_up(learner.server, self.now.mono);
+        Ok(live.filter(|live| live.boot == Some(learner.boot)).map(|live| live.incarnation))
     }
 }
 
@@ -77,8 +75,7 @@ impl Core {
         };
         self.replication.backfills.completed(chunk, learner.server, process);
         let command = Command::CommitLearner { chunk, version, config, server: learner.server };
-        self.propose(None, command, Then::Promote(Promotion { caller, request }))?;
-        Ok(())
+        self.propose(None, command, Then::Promote(Promotion { caller, request })).map(drop)
     }
 
     pub(crate) fn promoted(&mut self, promotion: &Promotion, result: &CommandResult, index: LogIndex) {
@@ -91,7 +88,6 @@ impl Core {
     }
 
     fn acknowledge_promotion(&mut self, caller: Caller, index: LogIndex) {
-        let after = self.after_durable(index);
-        self.reply_at(caller, &Done {}, index, after);
+        self.reply_at(caller, &Done {}, index, self.after_durable(index));
     }
 }

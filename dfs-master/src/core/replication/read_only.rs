@@ -39,10 +39,13 @@ enum Refusal {
     Draining,
 }
 
-/// Members whose disks are read-only or full, with the incarnation that refused a write.
+/// A refusal, with the incarnation that reported it.
+type Report = (Incarnation, Refusal);
+
+/// Members whose disks are read-only or full.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadOnly {
-    refusals: BTreeMap<(ChunkId, ServerNum), (Incarnation, Refusal)>,
+    refusals: BTreeMap<(ChunkId, ServerNum), Report>,
 }
 
 impl ReadOnly {
@@ -56,13 +59,7 @@ impl ReadOnly {
     }
 
     /// Records a refusal. Returns whether it is new.
-    fn record_refusal(
-        &mut self,
-        state: &State,
-        chunk: ChunkId,
-        server: ServerNum,
-        entry: (Incarnation, Refusal),
-    ) -> bool {
+    fn record(&mut self, state: &State, chunk: ChunkId, server: ServerNum, entry: Report) -> bool {
         if self.refusals.len() >= REFUSALS_MAX {
             let refusals = &mut self.refusals;
             refusals.retain(|&(chunk, server), _| state.is_member(chunk, server));
@@ -107,10 +104,8 @@ impl ReplicaView<'_> {
 
     /// Returns whether some member must move because its disk refuses writes. That cannot wait for an upgrade or an operator.
     pub(super) fn has_refusing_disk(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        meta.layout
-            .replicas()
-            .iter()
-            .any(|server| self.is_read_only(chunk, server) || self.lacks_space(chunk, server))
+        let mut members = meta.layout.replicas().iter();
+        members.any(|server| self.is_read_only(chunk, server) || self.lacks_space(chunk, server))
     }
 
     /// Returns whether the replica is moving because a write to it ran out of space.
@@ -139,10 +134,8 @@ impl ReplicaView<'_> {
     fn writability(&self, chunk: ChunkId, meta: &ChunkMeta) -> Writable {
         let has_failed = |server: ServerNum| self.has_failed(chunk, meta, server);
         let members = meta.layout.replicas();
-        let mut stuck: Vec<ServerNum> = members
-            .iter()
-            .filter(|server| self.is_read_only(chunk, *server) || has_failed(*server))
-            .collect();
+        let is_stuck = |server: &ServerNum| self.is_read_only(chunk, *server) || has_failed(*server);
+        let mut stuck: Vec<ServerNum> = members.iter().filter(is_stuck).collect();
         if stuck.is_empty() {
             return Writable::Yes;
         }
@@ -183,12 +176,8 @@ impl Core {
         if meta.learners.contains(&server) {
             self.drop_learner(chunk, server);
         } else if meta.layout.is_held_by(server) {
-            if self.replication.read_only.record_refusal(
-                &self.state,
-                chunk,
-                server,
-                (live.incarnation, Refusal::Writes),
-            ) {
+            let report = (live.incarnation, Refusal::Writes);
+            if self.replication.read_only.record(&self.state, chunk, server, report) {
                 log::warn!(chunk:%, server:%; "moving a replica off a read-only disk");
             }
             _ = self.leave_read_only(chunk, &meta);
@@ -212,7 +201,7 @@ impl Core {
             return;
         }
         if self.state.is_member(chunk, server)
-            && self.replication.read_only.record_refusal(&self.state, chunk, server, (incarnation, refusal))
+            && self.replication.read_only.record(&self.state, chunk, server, (incarnation, refusal))
         {
             self.cluster.request_scan();
             // The copy does not wait for the scan to reach the chunk.
@@ -249,11 +238,8 @@ impl Core {
     /// `Recovering` while the writer should wait, `NoSpace` if nothing can help.
     pub(crate) fn leave_full(&mut self, failed: &FailedPlace) -> Result<(), Status> {
         let FailedPlace { chunk, version, server, .. } = *failed;
-        let meta = self
-            .state
-            .chunks
-            .get(chunk)
-            .filter(|meta| meta.is_active() && !meta.is_coded() && meta.version == version);
+        let is_current = |meta: &ChunkMeta| meta.is_active() && !meta.is_coded() && meta.version == version;
+        let meta = self.state.chunks.get(chunk).filter(is_current);
         // Otherwise the chunk has been reconfigured, or soon will be.
         let Some(meta) = meta.filter(|meta| meta.layout.replicas().primary() == Some(server)) else {
             return Ok(());
@@ -292,12 +278,8 @@ impl Core {
                 if !self.replicas().lacks_space(chunk, server) {
                     log::info!(chunk:%, server:%; "the primary's disk is full; moving its replica");
                 }
-                self.replication.read_only.record_refusal(
-                    &self.state,
-                    chunk,
-                    server,
-                    (incarnation, Refusal::Growth(self.now.mono)),
-                );
+                let report = (incarnation, Refusal::Growth(self.now.mono));
+                self.replication.read_only.record(&self.state, chunk, server, report);
             }
             Remedy::Repair => {}
         }

@@ -65,7 +65,7 @@ pub(crate) struct Process {
 type Fences = BTreeMap<ServerNum, Vec<(ChunkId, ChunkVersion)>>;
 
 /// The progress of fencing a chunk's members.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Fencing {
     version: ChunkVersion,
     /// The record that logged `version`.
@@ -81,7 +81,7 @@ struct Fencing {
 }
 
 /// The next configuration.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Plan {
     version: ChunkVersion,
     members: Vec<Process>,
@@ -107,12 +107,10 @@ enum Phase {
     Starting,
     /// The `Recovering` record is proposed.
     Logged(ChunkVersion),
+    /// The members are being fenced, or their replicas compared.
     Fencing(Fencing),
     /// The base syncs its replica, and resolves blocks that are torn on every survivor.
-    Reconciling {
-        fencing: Fencing,
-        base: Process,
-    },
+    Reconciling { fencing: Fencing, base: Process },
     /// The dismissal of the member at this position is proposed.
     Dismissing(usize),
     /// The `Activate` record is proposed.
@@ -171,10 +169,6 @@ impl Recovery {
         fencing.replies.get(&server).map(|(process, reply)| (process, reply))
     }
 
-    pub(crate) fn zero_bad_blocks(&mut self, chunk: ChunkId) {
-        self.zeroing.insert(chunk);
-    }
-
     /// Drops a member's refusal of the fence, so that the request is repeated.
     pub(super) fn retry_fence(&mut self, chunk: ChunkId, server: ServerNum) {
         if let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(&chunk)
@@ -216,10 +210,7 @@ impl Recovery {
     }
 
     fn fencing_at(&mut self, id: ConflictId) -> Option<&mut Fencing> {
-        self.jobs
-            .get_mut(&id.chunk)
-            .and_then(Phase::fencing_mut)
-            .filter(|fencing| fencing.version == id.version)
+        self.jobs.get_mut(&id.chunk)?.fencing_mut().filter(|fencing| fencing.version == id.version)
     }
 
     /// Returns the new versions of the next batch of starting recoveries, without the chunks that were deleted.
@@ -246,16 +237,7 @@ impl Recovery {
         else {
             return false;
         };
-        *phase = Phase::Fencing(Fencing {
-            version,
-            index,
-            since: now,
-            outstanding: BTreeSet::new(),
-            replies: BTreeMap::new(),
-            stalled: BTreeMap::new(),
-            synced: None,
-            contents: Contents::default(),
-        });
+        *phase = Phase::Fencing(Fencing { version, index, since: now, ..Fencing::default() });
         true
     }
 
@@ -265,12 +247,9 @@ impl Recovery {
         let mut index = LogIndex(0);
         for chunk in chunks {
             let Some(meta) = cx.state.chunks.get(*chunk) else { continue };
-            let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(chunk) else {
-                continue;
-            };
+            let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(chunk) else { continue };
             for server in meta.layout.replicas().iter() {
-                let live = cx.cluster.servers().get(server);
-                let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());
+                let reachable = cx.is_reachable(server);
                 if reachable && !fencing.replies.contains_key(&server) && fencing.outstanding.insert(server) {
                     by_server.entry(server).or_default().push((*chunk, fencing.version));
                     index = index.max(fencing.index);
@@ -278,16 +257,6 @@ impl Recovery {
             }
         }
         (by_server, index)
-    }
-
-    /// Drops replies from earlier incarnations, which say nothing about the current one.
-    fn drop_old_replies(&mut self, cx: &Context<'_>, chunk: ChunkId) {
-        let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(&chunk) else { return };
-        let servers = cx.cluster.servers();
-        let current = |process: &Process| {
-            servers.get(process.server).is_some_and(|live| live.incarnation == process.incarnation)
-        };
-        fencing.replies.retain(|_, (process, _)| current(process));
     }
 
     /// Returns the recoveries that wait for fences, after dropping what they know of earlier processes.
@@ -301,11 +270,7 @@ impl Recovery {
                 Phase::Reconciling { base, .. } if cx.process(base.server) != Some(*base) => {
                     orphaned.push(*chunk)
                 }
-                Phase::Starting
-                | Phase::Logged(_)
-                | Phase::Reconciling { .. }
-                | Phase::Dismissing(_)
-                | Phase::Activating(_) => {}
+                _ => {}
             }
         }
         for chunk in orphaned {
@@ -315,8 +280,12 @@ impl Recovery {
                 waiting.push(chunk);
             }
         }
+        let incarnation = |server| cx.cluster.servers().get(server).map(|live| live.incarnation);
         for chunk in &waiting {
-            self.drop_old_replies(cx, *chunk);
+            // Replies from earlier incarnations say nothing about the current one.
+            if let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(chunk) {
+                fencing.replies.retain(|_, (asked, _)| incarnation(asked.server) == Some(asked.incarnation));
+            }
         }
         waiting
     }
@@ -327,6 +296,10 @@ impl Context<'_> {
         self.state.cluster.map_or(self.config.generation, |cluster| cluster.generation)
     }
 
+    fn is_reachable(&self, server: ServerNum) -> bool {
+        self.cluster.servers().get(server).is_some_and(|live| live.is_reachable())
+    }
+
     /// Returns the server's current process.
     pub(super) fn process(&self, server: ServerNum) -> Option<Process> {
         let live = self.cluster.servers().get(server)?;
@@ -335,6 +308,11 @@ impl Context<'_> {
 }
 
 impl Replication {
+    /// Makes the chunk's next recovery replace its unrecoverable blocks with zeros.
+    pub(crate) fn zero_bad_blocks(&mut self, chunk: ChunkId) {
+        self.recovery.zeroing.insert(chunk);
+    }
+
     /// Restarts the recovery of a chunk whose members have changed, and discards all earlier replies.
     pub(crate) fn restart_recovery(&mut self, chunk: ChunkId) {
         self.recovery.remove_chunk(chunk);
@@ -358,17 +336,15 @@ impl Replication {
             fencing.stalled.insert(server, process);
         }
         let Some(mut reply) = reply.filter(is_final) else { return true };
-        if let FenceAnswer::Holds(state) = &mut reply
-            && cx.cluster.servers().get(server).is_some_and(|live| live.is_restored)
-            && state.class == ReplicaClass::Restarted
-        {
-            // The kernel is the same, but the restored disk has lost data.
-            state.class = ReplicaClass::Rebooted;
-        }
-        if let FenceAnswer::Holds(state) = &mut reply
-            && let Some(meta) = cx.state.chunks.get(id.chunk)
-        {
-            state.version = data_version(state, &meta, cx.generation());
+        if let FenceAnswer::Holds(state) = &mut reply {
+            let is_restored = cx.cluster.servers().get(server).is_some_and(|live| live.is_restored);
+            if is_restored && state.class == ReplicaClass::Restarted {
+                // The kernel is the same, but the restored disk has lost data.
+                state.class = ReplicaClass::Rebooted;
+            }
+            if let Some(meta) = cx.state.chunks.get(id.chunk) {
+                state.version = data_version(state, &meta, cx.generation());
+            }
         }
         let is_lost = match reply {
             FenceAnswer::Refused(Status::DiskFailed) => true,
@@ -393,9 +369,8 @@ impl Core {
         if !self.replication.recovery.is_running(chunk)
             && !self.replicas().is_shelved(chunk, meta)
             && self.replicas().needs_recovery(chunk, meta)
-            && self.replicas().can_recover(chunk, meta)
         {
-            self.replication.recovery.start(chunk);
+            self.recover_anyway(chunk, meta);
         }
     }
 
@@ -410,8 +385,8 @@ impl Core {
     pub(crate) fn recover_in_background(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let has_capacity = self.replication.recovery.background_capacity() > 0;
         let is_new = !self.replication.recovery.is_running(chunk) && !self.replicas().is_shelved(chunk, meta);
-        if has_capacity && is_new && self.replicas().can_recover(chunk, meta) {
-            self.replication.recovery.start(chunk);
+        if has_capacity && is_new {
+            self.recover_anyway(chunk, meta);
         }
     }
 
@@ -482,10 +457,7 @@ impl Core {
         let term = self.term();
         for (server, all) in by_server {
             for part in all.chunks(COMMAND_BATCH) {
-                let fence = |(chunk, version): &(ChunkId, ChunkVersion)| FenceChunk {
-                    chunk: *chunk,
-                    version: *version,
-                };
+                let fence = |&(chunk, version): &(ChunkId, ChunkVersion)| FenceChunk { chunk, version };
                 let Some(process) = self.replicas().process(server) else { continue };
                 let request = Fence { term, chunks: part.iter().map(fence).collect() };
                 let pending_call = PendingCall::Fence { process, chunks: part.to_vec() };
@@ -503,12 +475,8 @@ impl Core {
     ) {
         let mut replies = result.map(|fenced| fenced.answers).unwrap_or_default().into_iter();
         for &(chunk, version) in chunks {
-            if self.replication.record_fence_reply(
-                context!(self),
-                process,
-                ConflictId { chunk, version },
-                replies.next(),
-            ) {
+            let id = ConflictId { chunk, version };
+            if self.replication.record_fence_reply(context!(self), process, id, replies.next()) {
                 self.decide(chunk);
             }
         }
@@ -543,14 +511,6 @@ fn data_version(state: &ReplicaState, meta: &ChunkMeta, generation: Generation) 
 
 /// Returns whether a reply describes the replica, rather than a transient failure to inspect it.
 fn is_final(reply: &FenceAnswer) -> bool {
-    !matches!(
-        reply,
-        FenceAnswer::Refused(
-            Status::Deadline
-                | Status::Overloaded
-                | Status::NotServing
-                | Status::Disconnected
-                | Status::NoSpace
-        )
-    )
+    use Status::{Deadline, Disconnected, NoSpace, NotServing, Overloaded};
+    !matches!(reply, FenceAnswer::Refused(Deadline | Overloaded | NotServing | Disconnected | NoSpace))
 }

@@ -11,8 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::control::{COMMAND_BATCH, ServerEvent, Withdraw, WithdrawChunk, Withdrawn};
-use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, Seq, ServerNum};
+use dfs_proto::control::{COMMAND_BATCH, Withdraw, WithdrawChunk, Withdrawn};
+use dfs_proto::ids::{ChunkId, ConfigNum, LogIndex, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -54,7 +54,8 @@ pub(crate) struct Removals {
 }
 
 impl Removals {
-    pub(super) fn want(&mut self, chunk: ChunkId, server: ServerNum) {
+    /// Queues a member for removal.
+    pub(crate) fn want(&mut self, chunk: ChunkId, server: ServerNum) {
         if !self.jobs.contains_key(&chunk) {
             self.wanted.insert(chunk, server);
         }
@@ -81,8 +82,8 @@ impl Removals {
         self.jobs.iter().filter(move |(_, job)| job.ending && job.server == server).map(|(chunk, _)| *chunk)
     }
 
-    /// Starts a job for the removal that the log records.
-    fn begin(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
+    /// Starts a job for the removal that the log records, which a previous leader may have begun.
+    pub(crate) fn begin(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
         let Some(server) = meta.leaving else { return };
         let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else { return };
         // A repeated record must not make the job forget that its end is proposed.
@@ -163,8 +164,7 @@ impl ReplicaView<'_> {
     /// Returns the removals that can be logged as finished, and the chunks whose members are late to withdraw.
     fn ended_removals(&self) -> (Vec<MemberRemoval>, Vec<(ChunkId, ChunkMeta)>) {
         let now = self.now.mono;
-        let mut left = Vec::new();
-        let mut late = Vec::new();
+        let (mut left, mut late) = (Vec::new(), Vec::new());
         for (chunk, job) in &self.replication.removals.jobs {
             let meta = self.state.chunks.get(*chunk).filter(|meta| meta.leaving == Some(job.server));
             let Some(meta) = meta.filter(|_| !job.ending) else { continue };
@@ -183,22 +183,12 @@ impl ReplicaView<'_> {
 
 impl Replication {
     /// Returns whether the chunk must keep its replicas until they have been compared.
-    pub(super) fn removal_awaits_comparison(
-        &mut self,
-        cx: &Context<'_>,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-    ) -> bool {
+    fn removal_awaits_comparison(&mut self, cx: &Context<'_>, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         match self.demand_first_comparison(cx, chunk, meta) {
             Compared::Equal => false,
             Compared::Pending => true,
             Compared::Failed => !self.view(cx).has_refusing_disk(chunk, meta),
         }
-    }
-
-    /// Takes over a removal that a previous leader began.
-    pub(crate) fn adopt_removal(&mut self, chunk: ChunkId, meta: &ChunkMeta, now: Micros) {
-        self.removals.begin(chunk, meta, now);
     }
 
     /// Dequeues the removals that can begin: the replicas of coded chunks, which need no withdrawal, and the others.
@@ -318,23 +308,21 @@ impl Core {
 
     /// Handles an applied `FinishRemovals` record. Notifies the remaining members, then the removed one.
     pub(crate) fn left_applied(&mut self, index: LogIndex, left: &[MemberRemoval]) {
-        for MemberRemoval { chunk, config, server, .. } in left {
-            let Some(job) = self.replication.removals.jobs.remove(chunk) else { continue };
-            let meta = self.state.chunks.get(*chunk);
+        for &MemberRemoval { chunk, config, server, .. } in left {
+            let Some(job) = self.replication.removals.jobs.remove(&chunk) else { continue };
+            let meta = self.state.chunks.get(chunk);
             // The record had no effect if a recovery came first.
             let Some(meta) = meta.filter(|meta| {
-                meta.is_active() && meta.config.0 == config.0 + 1 && !meta.layout.replicas().contains(*server)
+                meta.is_active() && meta.config.0 == config.0 + 1 && !meta.layout.replicas().contains(server)
             }) else {
                 continue;
             };
-            self.replication.confirmed.leave(*chunk, meta.layout.replicas(), job.at);
-            let active = self.replicas().active_config(*chunk, &meta, Vec::new(), Seq(0));
-            self.notify_confirmed(index, &active, meta.layout.replicas(), None);
-            let (chunk, version, config) = (*chunk, meta.version, meta.config);
-            self.cluster.queue_event(*server, index, ServerEvent::NotMember { chunk, version, config });
-            self.replication.gc.left(*server, (chunk, self.state.replica_bytes(&meta)), index, self.now.mono);
+            self.replication.confirmed.leave(chunk, meta.layout.replicas(), job.at);
+            self.notify_members(index, chunk, &meta);
+            self.retire_replica(index, chunk, &meta, server);
+            self.replication.gc.left(server, chunk, self.state.replica_bytes(&meta));
             self.replication.suspicions.remove_chunk(chunk);
-            self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server: *server });
+            self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server });
         }
     }
 }

@@ -67,11 +67,8 @@ impl RepairRun {
             is_settled.then_some((Severity::Info, "repair-finished", message))?
         } else if below == 0 && began > started {
             let seconds = active.ms_since(started).div_ceil(1000);
-            (
-                Severity::Info,
-                "repair-finished",
-                format!("repair finished in {seconds} s; replicas created: {created}"),
-            )
+            let message = format!("repair finished in {seconds} s; replicas created: {created}");
+            (Severity::Info, "repair-finished", message)
         } else if began.ms_since(active) >= STALL_MS && backfills.count_by_target().is_empty() {
             let message = format!(
                 "repair stalled with {} below goal; check `dfs server list` and `dfs damaged`",
@@ -103,9 +100,8 @@ impl Core {
     pub(crate) fn observe_repair_end(&mut self, began: Micros, is_settled: bool) {
         self.replication.drop_repaired_failures(context!(self));
         let below = self.cluster.census().counts().below_goal;
-        if let Some((severity, kind, message)) =
-            self.replication.repair_run.end(began, (below, is_settled), &self.replication.backfills)
-        {
+        let ended = self.replication.repair_run.end(began, (below, is_settled), &self.replication.backfills);
+        if let Some((severity, kind, message)) = ended {
             self.event(severity, kind, &message);
         }
     }

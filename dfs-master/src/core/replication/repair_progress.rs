@@ -50,7 +50,7 @@ impl Core {
         let lost = self.cluster.servers().iter().filter(|(server, live)| {
             live.liveness(now) == Liveness::Gone
                 && !self.state.is_in_maintenance(*server)
-                && self.cluster.is_absent_for(&self.state, *server, self.config.repair_delay_ms, now)
+                && self.is_past_repair_delay(*server)
         });
         let on_lost: u64 = lost.map(|(server, _)| self.state.chunks.replicas_on(server)).sum();
         let census = self.cluster.census();

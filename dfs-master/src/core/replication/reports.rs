@@ -33,11 +33,6 @@ impl Reports {
         self.requested.get(&server).and_then(|chunks| chunks.get(&chunk)) == Some(&true)
     }
 
-    pub(super) fn clear_server(&mut self, server: ServerNum) {
-        self.requested.remove(&server);
-        self.unsent.remove(&server);
-    }
-
     /// Queues a request, unless it was made before or too many were.
     fn request_once(&mut self, server: ServerNum, chunk: ChunkId) {
         let requested = self.requested.entry(server).or_default();
@@ -58,6 +53,12 @@ impl Reports {
 }
 
 impl Replication {
+    /// Drops the requests for reports from a server that has registered again or completed its inventory.
+    pub(crate) fn clear_reports(&mut self, server: ServerNum) {
+        self.reports.requested.remove(&server);
+        self.reports.unsent.remove(&server);
+    }
+
     /// Queues a request for a piece of a coded chunk that its server may have although no inventory has confirmed it.
     pub(crate) fn request_report(&mut self, server: ServerNum, id: ChunkId) {
         self.reports.requested.entry(server).or_default();

@@ -6,7 +6,7 @@
 
 use std::ops::Deref;
 
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, ServerNum};
 
 use super::Replication;
 use crate::core::cluster::Cluster;
@@ -63,6 +63,10 @@ impl Replication {
 }
 
 impl Context<'_> {
+    pub(super) fn is_up(&self, server: ServerNum) -> bool {
+        self.cluster.servers().is_up(server, self.now.mono)
+    }
+
     /// Returns whether a client has the chunk's file open for writing, and can write without a request to the master.
     pub(crate) fn has_writer(&self, meta: &ChunkMeta) -> bool {
         meta.open && !meta.is_shared() && self.coherence.grants().is_written(meta.ino)

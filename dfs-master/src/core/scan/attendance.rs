@@ -29,7 +29,7 @@ impl Core {
                 MemberState::Serving(_) => found.serving.push(server),
                 MemberState::Waiting => {
                     found.unconfirmed.push(server);
-                    found.is_unreported |= self.cluster.servers().is_up(server, self.now.mono);
+                    found.is_unreported |= self.is_up(server);
                 }
                 MemberState::Unconfirmed => {
                     found.unconfirmed.push(server);
@@ -38,19 +38,10 @@ impl Core {
                 MemberState::Gone => {
                     found.gone += 1;
                     if self.state.is_in_maintenance(server) {
-                        in_maintenance |= self.cluster.is_absent_for(
-                            &self.state,
-                            server,
-                            self.config.repair_delay_ms,
-                            self.now.mono,
-                        );
+                        in_maintenance |= self.is_past_repair_delay(server);
                     } else {
-                        found.needs_recovery |= self.cluster.is_absent_for(
-                            &self.state,
-                            server,
-                            self.config.repair_delay_ms,
-                            self.now.mono,
-                        ) && !self.is_awaited_for_comparison(chunk, meta, server);
+                        found.needs_recovery |= self.is_past_repair_delay(server)
+                            && !self.is_awaited_for_comparison(chunk, meta, server);
                     }
                 }
             }

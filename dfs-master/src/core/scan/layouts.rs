@@ -2,10 +2,10 @@
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
-use super::{FullPass, Need};
+use super::{FullPass, Need, count_no_target};
 use crate::core::Core;
 use crate::core::coding::Task;
-use crate::core::placement::{self, NoTarget};
+use crate::core::placement;
 use crate::core::replication::fragments::{Health, PieceState};
 use crate::core::state::chunks::{ChunkMeta, Fragment, Stripe};
 
@@ -24,7 +24,7 @@ impl Core {
         scan.counts.below_goal += u64::from(health.is_degraded());
         scan.layouts.degraded += u64::from(health.is_degraded());
         let will_serve = |(number, fragment): &(u8, Fragment)| match health.fragments[usize::from(*number)] {
-            PieceState::Waiting => self.cluster.servers().is_up(fragment.server, self.now.mono),
+            PieceState::Waiting => self.is_up(fragment.server),
             state => state.member().is_some(),
         };
         let is_unreported = || {
@@ -66,16 +66,14 @@ impl Core {
         scan: &mut FullPass,
     ) -> Option<Need> {
         match self.class_move(chunk, meta, bytes) {
-            None => self.offer_to_move(chunk, meta, &mut scan.offers),
+            None => {}
             Some(Ok(step)) => {
                 scan.layouts.misplaced += 1;
                 return Some(Need::Move(Box::new(step)));
             }
-            Some(Err(class)) => {
-                *scan.layouts.spilled.entry(class.to_owned()).or_default() += 1;
-                self.offer_to_move(chunk, meta, &mut scan.offers);
-            }
+            Some(Err(class)) => *scan.layouts.spilled.entry(class.to_owned()).or_default() += 1,
         }
+        self.offer_to_move(chunk, meta, &mut scan.offers);
         None
     }
 
@@ -144,10 +142,7 @@ impl Core {
             meta.layout.replicas().iter().zip(&health.replicas).filter(|(_, state)| state.is_serving());
         let replicas: Vec<ServerNum> = replicas.map(|(server, _)| server).collect();
         for (server, bytes) in meta.layout.pieces(bytes) {
-            // A server in maintenance does not count as redundancy.
-            let others = |of: &[ServerNum]| {
-                of.iter().filter(|other| **other != server && !self.state.is_in_maintenance(**other)).count()
-            };
+            let others = |of: &[ServerNum]| self.count_others(of, server);
             let impact = scan.impact_mut(server);
             impact.bytes += bytes;
             impact.sole +=
@@ -155,14 +150,10 @@ impl Core {
             if !self.state.servers.is_draining(server) || stripe.number_on(server).is_none() {
                 continue;
             }
-            match placement::check_target(self.cluster.visit_candidates(), |to| {
-                self.is_on_free_host(stripe, server, to)
-            }) {
+            let is_fit = |to| self.is_on_free_host(stripe, server, to);
+            match placement::check_target(self.cluster.visit_candidates(), is_fit) {
                 _ if !health.is_readable() => impact.unready += 1,
-                Ok(()) => {}
-                Err(NoTarget::Servers) => impact.no_server += 1,
-                Err(NoTarget::Space) => impact.no_space += 1,
-                Err(NoTarget::Disks) => impact.no_disk += 1,
+                target => count_no_target(impact, target),
             }
         }
     }

@@ -81,9 +81,8 @@ impl Core {
                 // A restarted server's open chunks need a recovery even if no file is missing.
                 self.scan.open.restart();
             }
-            let working = live.disks.iter().filter(|disk| disk.failed.is_none());
-            let is_short =
-                working.map(|disk| disk.replicas).sum::<u64>() < self.state.chunks.replicas_on(server);
+            let replicas: u64 = live.working_disks().map(|disk| disk.replicas).sum();
+            let is_short = replicas < self.state.chunks.replicas_on(server);
             let is_needed =
                 cause == Cause::Dead || is_short || live.disks.iter().any(|disk| disk.failed.is_some());
             let (lap, chunk) = self.scan.lost.position;
@@ -100,12 +99,7 @@ impl Core {
             }
             Liveness::Unresponsive => None,
             Liveness::Gone => {
-                let is_lost = self.cluster.is_absent_for(
-                    &self.state,
-                    server,
-                    self.config.repair_delay_ms,
-                    self.now.mono,
-                ) && !self.state.is_in_maintenance(server);
+                let is_lost = self.is_past_repair_delay(server) && !self.state.is_in_maintenance(server);
                 (is_lost && self.state.chunks.replicas_on(server) > 0).then_some(Cause::Dead)
             }
         }

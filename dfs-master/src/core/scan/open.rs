@@ -41,16 +41,11 @@ impl Core {
                 && self.replicas().is_idle(*chunk, meta)
             {
                 // If the queue is full, the next pass offers the chunk again.
-                is_wanted |= !self
-                    .replication
-                    .finalizer_mut()
-                    .schedule(*chunk, now.plus_ms(self.config.close_after_ms));
+                let due = now.plus_ms(self.config.close_after_ms);
+                is_wanted |= !self.replication.finalizer_mut().schedule(*chunk, due);
             }
         }
-        self.scan.open = OpenPass {
-            cursor,
-            is_wanted,
-            next: now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3)),
-        };
+        let next = now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3));
+        self.scan.open = OpenPass { cursor, is_wanted, next };
     }
 }

@@ -55,9 +55,8 @@ impl Diverged {
         if let Some(server) = self.removal.take() {
             self.replicas.retain(|other| *other != server);
         }
-        let done = self.backfills.iter().filter(|(_, at)| *at <= now).map(|(step, _)| step.target);
-        self.replicas.extend(done);
-        self.backfills.retain(|(_, at)| *at > now);
+        let done = self.backfills.extract_if(.., |(_, at)| *at <= now);
+        self.replicas.extend(done.map(|(step, _)| step.target));
         self.repair(recorded, second);
         if recorded.written && self.replicas.len() > recorded.goal {
             // Surplus replicas would slow the writer down.
@@ -86,15 +85,6 @@ impl Diverged {
     }
 }
 
-/// Recorded backfills of one chunk that completed in one second.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CopyTime {
-    pub(super) chunk: ChunkId,
-    pub(super) bytes: u64,
-    pub(super) completed: usize,
-    pub(super) now: Micros,
-}
-
 /// Measures the speed of recorded backfills, which simulated ones use too.
 #[derive(Debug, Default)]
 pub(super) struct CopyTimes {
@@ -108,10 +98,11 @@ impl CopyTimes {
         self.since.insert(chunk, now);
     }
 
-    pub(super) fn add(&mut self, time: CopyTime) {
-        let Some(since) = self.since.insert(time.chunk, time.now) else { return };
-        self.bytes = self.bytes.saturating_add(time.bytes.saturating_mul(time.completed as u64));
-        self.us = self.us.saturating_add(time.now.0.saturating_sub(since.0));
+    /// Counts the recorded backfills of a chunk that have completed in one second.
+    pub(super) fn add(&mut self, chunk: &ChunkView, completed: usize, now: Micros) {
+        let Some(since) = self.since.insert(chunk.chunk, now) else { return };
+        self.bytes = self.bytes.saturating_add(chunk.bytes.saturating_mul(completed as u64));
+        self.us = self.us.saturating_add(now.0.saturating_sub(since.0));
     }
 
     /// Returns the mean rate of all recorded backfills so far, in bytes per second.

@@ -57,7 +57,7 @@ pub struct Counts {
     pub hot_seconds: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Chunk {
     pub chunk: ChunkId,
     pub recorded_raises: u64,
@@ -94,13 +94,9 @@ pub(super) struct ReportBuilder {
     course: Vec<Point>,
 }
 
-fn unix_ms(second: &LoadSecond) -> i64 {
-    second.wall.sec.saturating_mul(1000).saturating_add(i64::from(second.wall.nsec / 1_000_000))
-}
-
 impl ReportBuilder {
     pub(super) fn begin(&mut self, decoded: &Decoded, thresholds: Thresholds) {
-        let (report, at) = (&mut self.report, unix_ms(&decoded.second));
+        let (report, at) = (&mut self.report, decoded.second.unix_ms());
         if report.seconds == 0 {
             report.from_unix_ms = at;
             report.begins_in_the_middle = decoded.begins != Some(Begins::Leader);
@@ -120,7 +116,7 @@ impl ReportBuilder {
         limits: &Limits,
         chunks: impl Iterator<Item = &'a Tracked>,
     ) {
-        let mut point = Point { unix_ms: unix_ms(second), recorded: 0, replayed: 0 };
+        let mut point = Point { unix_ms: second.unix_ms(), recorded: 0, replayed: 0 };
         for tracked in chunks {
             let (recorded, simulated) = (tracked.view.replicas.len(), tracked.replicas().len());
             point.recorded += recorded.saturating_sub(tracked.view.goal) as u64;
@@ -156,12 +152,12 @@ impl ReportBuilder {
                 Kind::Lower { server } => (Vec::new(), Some(*server)),
             };
             let why = decision.reason.to_string();
-            let (unix_ms, chunk) = (unix_ms(second), decision.chunk);
+            let (unix_ms, chunk) = (second.unix_ms(), decision.chunk);
             self.report.decisions.push(ReplayedDecision { unix_ms, chunk, raise_to, lower_on, why });
         }
     }
 
-    pub(super) fn recorded(&mut self, _second: &LoadSecond, decision: &Decision, tracked: Option<&Tracked>) {
+    pub(super) fn recorded(&mut self, decision: &Decision, tracked: Option<&Tracked>) {
         count(&mut self.report.recorded, decision, tracked);
         let chunk = self.chunk(decision.chunk, tracked);
         match decision.direction() {
@@ -175,21 +171,14 @@ impl ReportBuilder {
         if same {
             self.report.same += 1;
         } else {
-            self.report.first_difference_unix_ms.get_or_insert(unix_ms(second));
+            self.report.first_difference_unix_ms.get_or_insert(second.unix_ms());
         }
     }
 
     fn chunk(&mut self, chunk: ChunkId, tracked: Option<&Tracked>) -> &mut Chunk {
-        let most = |of: Option<usize>| of.unwrap_or(0);
-        self.chunks.entry(chunk).or_insert_with(|| Chunk {
-            chunk,
-            recorded_raises: 0,
-            recorded_lowers: 0,
-            replayed_raises: 0,
-            replayed_lowers: 0,
-            recorded_most: most(tracked.map(|tracked| tracked.view.replicas.len())),
-            replayed_most: most(tracked.map(|tracked| tracked.replicas().len())),
-        })
+        let recorded_most = tracked.map_or(0, |tracked| tracked.view.replicas.len());
+        let replayed_most = tracked.map_or(0, |tracked| tracked.replicas().len());
+        self.chunks.entry(chunk).or_insert(Chunk { chunk, recorded_most, replayed_most, ..Chunk::default() })
     }
 
     pub(super) fn report(self) -> Report {

@@ -13,20 +13,15 @@ use crate::core::state::chunks::ChunkMeta;
 impl Core {
     /// Follows up on the removal of a member.
     pub(crate) fn lowered(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
-        let load = &mut self.balancing.load;
         let decided = self.replication.intents().lowering(chunk) == Some(server);
         if decided {
             self.replication.end_lower(chunk);
             // Remove further unneeded replicas without waiting for the next second.
-            load.next = self.now.mono;
+            self.balancing.load.next = self.now.mono;
         }
         if decided || self.replication.intents().is_shed(chunk) {
-            let what = format!(
-                "removed the replica on {}, now {}",
-                self.server_name(server),
-                meta.layout.replicas().len()
-            );
-            self.balancing.load.history.add(chunk, self.now.wall, what);
+            let (name, count) = (self.server_name(server), meta.layout.replicas().len());
+            self.note_history(chunk, format!("removed the replica on {name}, now {count}"));
             self.replication.gc_mut().surplus(server, chunk);
         }
         self.push_location(chunk, meta);
@@ -48,13 +43,9 @@ impl Core {
         }
         if is_first {
             load.above.insert(chunk);
-            load.history.add(
-                chunk,
-                self.now.wall,
-                "written: removing the replicas above its goal".to_owned(),
-            );
+            self.note_history(chunk, "written: removing the replicas above its goal".to_owned());
         }
-        let learners = if load.has_lanes(chunk) { 0 } else { meta.learners.len() };
+        let learners = if self.balancing.load.has_lanes(chunk) { 0 } else { meta.learners.len() };
         self.cancel_raise(chunk, "the chunk was written");
         let has_several = meta.layout.replicas().len() + learners > self.state.goal_of(meta) + 1;
         let recovers =
@@ -74,7 +65,7 @@ impl Core {
         }
         left.iter().for_each(|server| self.replication.gc_mut().surplus(*server, chunk));
         let what = format!("removed the surplus replicas, now {}", meta.layout.replicas().len());
-        self.balancing.load.history.add(chunk, self.now.wall, what);
+        self.note_history(chunk, what);
         self.push_location(chunk, meta);
     }
 
@@ -143,14 +134,12 @@ impl Core {
             self.replication.begin_shed(*chunk);
             self.balancing.load.above.insert(*chunk);
             let members = meta.layout.replicas().len();
-            let what = if self.balancing.goals.is_lower(meta.ino) {
-                format!("its goal is {goal} now and it has {members} replicas; removing the surplus")
+            let why = if self.balancing.goals.is_lower(meta.ino) {
+                format!("its goal is {goal} now and it has {members} replicas")
             } else {
-                format!(
-                    "it has {members} replicas and a goal of {goal}, and is not hot; removing the surplus"
-                )
+                format!("it has {members} replicas and a goal of {goal}, and is not hot")
             };
-            self.balancing.load.history.add(*chunk, self.now.wall, what);
+            self.note_history(*chunk, format!("{why}; removing the surplus"));
             self.cancel_raise(*chunk, "its goal was lowered");
             if let Some(server) = self.surplus(*chunk, &meta) {
                 self.remove_member(*chunk, &meta, server);
@@ -165,7 +154,7 @@ impl Core {
         if !meta.layout.is_above(self.state.goal_of(meta)) {
             self.replication.end_shed(chunk);
         } else if let Some(server) = self.removal_for_load(chunk, meta) {
-            self.replication.request_removal(chunk, server);
+            self.replication.removals_mut().want(chunk, server);
         }
     }
 
@@ -186,12 +175,8 @@ impl Core {
         if !meta.layout.is_above(self.state.goal_of(meta)) {
             return None;
         }
-        let drained = meta
-            .layout
-            .replicas()
-            .iter()
-            .filter(|server| self.replicas().should_leave(chunk, *server))
-            .last();
+        let members = meta.layout.replicas().iter();
+        let drained = members.filter(|server| self.replicas().should_leave(chunk, *server)).last();
         let moved = || self.replication.intents().moved_off(chunk, meta);
         drained.or_else(moved).or_else(|| self.removal_for_load(chunk, meta))
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU8;
 
 use dfs_proto::chunk::Lane;
-use dfs_proto::control::{ChunkHeat, HeatDetail};
+use dfs_proto::control::{Heartbeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{ChunkIndex, IO_MAX, Micros};
 
@@ -80,23 +80,14 @@ pub(super) struct Crowds {
 }
 
 impl Crowds {
-    pub(super) fn note_report(
-        &mut self,
-        server: ServerNum,
-        hot: &[ChunkHeat],
-        details: &[HeatDetail],
-        at: Micros,
-    ) {
-        for (heat, detail) in
-            hot.iter().zip(details).filter(|(_, detail)| detail.readers >= HeatDetail::CROWD_READERS_MIN)
-        {
+    pub(super) fn note_report(&mut self, server: ServerNum, heartbeat: &Heartbeat, at: Micros) {
+        let reports = heartbeat.hot.iter().zip(&heartbeat.hot_detail);
+        for (heat, detail) in reports.filter(|(_, detail)| detail.readers >= HeatDetail::CROWD_READERS_MIN) {
             if self.signs.len() < SIGNS_MAX && !detail.written && !self.recent.contains_key(&heat.chunk) {
                 let bytes_per_s = RequestSize::default().bytes_per_s(CostRate(heat.read_milli));
                 let sent_bytes = bytes_per_s.saturating_mul(LIFETIME_MS) / 1000;
-                self.signs.insert(
-                    heat.chunk,
-                    Sign { server, readers: detail.readers, sent_bytes, at, is_predicted: false },
-                );
+                let sign = Sign { server, readers: detail.readers, sent_bytes, at, is_predicted: false };
+                self.signs.insert(heat.chunk, sign);
             }
         }
     }
@@ -184,23 +175,16 @@ impl Core {
             return false;
         }
         let sources = meta.layout.replicas().primary().into_iter().chain(learners.iter().copied());
-        let steps = sources.zip(&learners).enumerate().map(|(wave, (source, &target))| CopyStep {
-            source,
-            target,
-            wave,
-        });
+        let hops = sources.zip(&learners).enumerate();
+        let steps = hops.map(|(wave, (source, &target))| CopyStep { source, target, wave });
         let mut raise = Raise::new(steps.collect(), now);
-        let names: Vec<String> = learners.iter().map(|server| self.server_name(*server)).collect();
+        let names = learners.iter().map(|server| self.server_name(*server)).collect::<Vec<_>>().join(" ");
         raise.crowd = Some(Crowd { learners, lanes, since: now, used: now, announced: Vec::new() });
-        let what = format!(
-            "partial copies, to {}: at least {readers} clients have begun to read it",
-            names.join(" ")
-        );
+        let what = format!("partial copies, to {names}: at least {readers} clients have begun to read it");
         log::info!("chunk {chunk}: {what}");
-        let load = &mut self.balancing.load;
-        load.raises.insert(chunk, raise);
-        load.crowds.recent.insert(chunk, now);
-        load.history.add(chunk, self.now.wall, what);
+        self.balancing.load.raises.insert(chunk, raise);
+        self.balancing.load.crowds.recent.insert(chunk, now);
+        self.note_history(chunk, what);
         true
     }
 
@@ -292,14 +276,10 @@ impl Core {
         let targets: Vec<ServerNum> = raise.steps().map(|step| step.target).collect();
         let tracked = load.chunks.entry(chunk).or_default();
         tracked.memory = tracked.memory.changed(Direction::Up, now);
-        let wanted = load
-            .limits
-            .map_or(0, |limits| policy::target(tracked.load(), limits.for_chunk(tracked.profile).max));
-        load.history.add(
-            chunk,
-            self.now.wall,
-            "raise: the readers have stayed, so the partial copies are completed".to_owned(),
-        );
+        let max = load.limits.map(|limits| limits.for_chunk(tracked.profile).max);
+        let wanted = max.map_or(0, |max| policy::target(tracked.load(), max));
+        let what = "raise: the readers have stayed, so the partial copies are completed";
+        self.note_history(chunk, what.to_owned());
         for (replicas, target) in (meta.layout.replicas().len()..).zip(targets).skip(1) {
             if replicas >= wanted || !self.afford_copy(self.state.chunk_bytes(meta)) {
                 let what = format!("dropped the partial copy on {}", self.server_name(target));

@@ -61,9 +61,8 @@ impl Heat {
 
     /// Returns whether the server's last report has readers of the chunk.
     pub(super) fn is_streamed_from(&self, server: ServerNum, chunk: ChunkId) -> bool {
-        self.reports
-            .get(&server)
-            .is_some_and(|(_, hot)| hot.iter().any(|it| it.chunk == chunk && it.detail.readers > 0))
+        let Some((_, hot)) = self.reports.get(&server) else { return false };
+        hot.iter().any(|it| it.chunk == chunk && it.detail.readers > 0)
     }
 
     /// Sums the servers' reports per chunk, ordered by chunk. Drops expired reports.

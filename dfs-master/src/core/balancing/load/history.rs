@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Timespec;
 
+use crate::core::balancing::Balancing;
+
 /// Most events kept for all chunks together. Each takes a few hundred bytes.
 const EVENTS: usize = 4096;
 
@@ -13,14 +15,18 @@ pub(super) struct History {
     events: VecDeque<(ChunkId, Timespec, String)>,
 }
 
-impl History {
-    pub(super) fn add(&mut self, chunk: ChunkId, wall: Timespec, what: String) {
-        if self.events.len() >= EVENTS {
-            self.events.pop_front();
+impl Balancing {
+    /// Adds a decision or an action to the chunk's history.
+    pub(crate) fn note(&mut self, chunk: ChunkId, wall: Timespec, what: String) {
+        let events = &mut self.load.history.events;
+        if events.len() >= EVENTS {
+            events.pop_front();
         }
-        self.events.push_back((chunk, wall, what));
+        events.push_back((chunk, wall, what));
     }
+}
 
+impl History {
     /// Returns the events of all chunks, newest first.
     pub(super) fn newest(&self) -> impl Iterator<Item = &(ChunkId, Timespec, String)> {
         self.events.iter().rev()

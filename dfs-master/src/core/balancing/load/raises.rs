@@ -19,6 +19,9 @@ const RETRY_MS: u64 = 1_000;
 /// A raise waits this long for its chunk to be recovered.
 const BLOCKED_MAX_MS: u64 = 20_000;
 
+/// Why a raise must be cancelled.
+type Why = &'static str;
+
 /// The unfinished copies of one chunk.
 #[derive(Debug)]
 pub(super) struct Raise {
@@ -61,11 +64,7 @@ impl Core {
         self.begin_backfills(&learners, Command::RaiseParallel { learners: learners.clone() });
     }
 
-    fn advance_raise(
-        &mut self,
-        chunk: ChunkId,
-        learners: &mut Vec<LearnerChange>,
-    ) -> Result<(), &'static str> {
+    fn advance_raise(&mut self, chunk: ChunkId, learners: &mut Vec<LearnerChange>) -> Result<(), Why> {
         let now = self.now.mono;
         let meta = self.state.chunks.get(chunk).ok_or("the chunk was deleted")?;
         let allowed = self.most_replicas(meta.ino).saturating_sub(super::readers(&meta));
@@ -101,26 +100,17 @@ impl Core {
             }
             if self.replicas().can_accept_replica(target, chunk, &meta) {
                 let lane = crowd.as_ref().and_then(|crowd| crowd.lane_of(target));
-                self.replication.track_raise((chunk, lane), source, target, now);
+                self.replication.backfills_mut().begin_for_load((chunk, lane), source, target, now);
                 learners.push(LearnerChange { chunk, server: target });
             } else {
-                self.end_copy(
-                    chunk,
-                    target,
-                    format!("skipped the copy to {}, which is unavailable", self.server_name(target)),
-                );
+                self.skip_copy(chunk, target);
             }
         }
         Ok(())
     }
 
     /// Has the due targets of a coded chunk's raise build their replicas, all in one job.
-    fn advance_coded_raise(
-        &mut self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        allowed: usize,
-    ) -> Result<(), &'static str> {
+    fn advance_coded_raise(&mut self, chunk: ChunkId, meta: &ChunkMeta, allowed: usize) -> Result<(), Why> {
         let Some(raise) = self.balancing.load.raises.get(&chunk).filter(|_| !self.coding.is_running(chunk))
         else {
             return Ok(());
@@ -132,35 +122,31 @@ impl Core {
             raise.copies.iter().filter(|copy| copy.not_before <= self.now.mono).map(|copy| copy.step.target);
         let (targets, unfit): (Vec<_>, Vec<_>) =
             due.take(allowed).partition(|target| self.replicas().can_accept_replica(*target, chunk, meta));
-        for target in unfit {
-            self.end_copy(
-                chunk,
-                target,
-                format!("skipped the copy to {}, which is unavailable", self.server_name(target)),
-            );
-        }
+        unfit.into_iter().for_each(|target| self.skip_copy(chunk, target));
         if !targets.is_empty() {
             self.raise_coded(chunk, meta, &targets);
         }
         Ok(())
     }
 
+    fn skip_copy(&mut self, chunk: ChunkId, target: ServerNum) {
+        let what = format!("skipped the copy to {}, which is unavailable", self.server_name(target));
+        self.end_copy(chunk, target, what);
+    }
+
     /// Returns the primary, if the chunk can take learners now.
     fn backfill_source(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
         let is_stable =
             meta.is_active() && meta.leaving.is_none() && !self.replication.recovery().is_running(chunk);
-        let serves = |primary: &ServerNum| {
-            matches!(self.replicas().member_state(chunk, meta, 0, *primary), MemberState::Serving(_))
-        };
+        let serves = |primary: &ServerNum| self.replicas().serves(chunk, meta, 0, *primary);
         meta.layout.replicas().primary().filter(|primary| is_stable && serves(primary))
     }
 
     /// Recovers a hot chunk without holders whose lease has expired. Its readers cannot wait for the repair delay.
     pub(super) fn exclude_dead_holders(&mut self, chunk: ChunkId) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let is_gone = |(at, server)| {
-            matches!(self.replicas().member_state(chunk, &meta, at, server), MemberState::Gone)
-        };
+        let is_gone =
+            |(at, server)| self.replicas().member_state(chunk, &meta, at, server) == MemberState::Gone;
         if meta.layout.replicas().iter().enumerate().any(is_gone) {
             self.recover_in_background(chunk, &meta);
         }
@@ -171,7 +157,7 @@ impl Core {
         let Some(raise) = self.balancing.load.raises.remove(&chunk) else { return };
         let what = format!("raise cancelled: {why}");
         log::info!("chunk {chunk}: {what}");
-        self.balancing.load.history.add(chunk, self.now.wall, what);
+        self.note_history(chunk, what);
         let has_goal =
             self.state.chunks.get(chunk).is_some_and(|meta| !meta.layout.is_below(self.state.goal_of(&meta)));
         for step in raise.steps() {
@@ -191,11 +177,8 @@ impl Core {
         if meta.layout.is_above(self.state.goal_of(meta)) {
             self.balancing.load.above.insert(chunk);
         }
-        self.end_copy(
-            chunk,
-            target,
-            format!("added a replica on {}, now {}", self.server_name(target), meta.layout.replicas().len()),
-        );
+        let (name, count) = (self.server_name(target), meta.layout.replicas().len());
+        self.end_copy(chunk, target, format!("added a replica on {name}, now {count}"));
         self.push_location(chunk, meta);
     }
 
@@ -207,17 +190,10 @@ impl Core {
         copy.failures += 1;
         copy.not_before = self.now.mono.plus_ms(RETRY_MS);
         if copy.failures >= TRIES_IN_A_ROW {
-            self.end_copy(
-                chunk,
-                target,
-                format!("abandoned the copy to {name} after {TRIES_IN_A_ROW} attempts"),
-            );
+            let what = format!("abandoned the copy to {name} after {TRIES_IN_A_ROW} attempts");
+            self.end_copy(chunk, target, what);
         } else {
-            self.balancing.load.history.add(
-                chunk,
-                self.now.wall,
-                format!("the copy to {name} was interrupted"),
-            );
+            self.note_history(chunk, format!("the copy to {name} was interrupted"));
         }
     }
 
@@ -228,6 +204,6 @@ impl Core {
         if raise.copies.is_empty() {
             load.raises.remove(&chunk);
         }
-        load.history.add(chunk, self.now.wall, what);
+        self.note_history(chunk, what);
     }
 }

@@ -6,22 +6,15 @@ use dfs_proto::ids::ChunkId;
 
 use crate::core::Core;
 use crate::core::io::Effect;
-use crate::core::policy::{ChunkSeen, ChunkView, Decision, Held, Limits, LoadSecond, Rest, View};
+use crate::core::policy::{ChunkSeen, ChunkView, Limits, LoadSecond, Outcome, Rest, View};
 
 /// Most chunks logged only for their traffic, busiest first. This equals the size of one server's report. The chunks
 /// that the policy has to examine are logged in addition.
 pub(super) const BUSIEST: usize = 512;
 
-/// The results of a policy step, before its decisions are carried out.
-pub(super) struct Seen {
-    pub(super) first: bool,
-    pub(super) limits: Limits,
-    pub(super) decisions: Vec<Decision>,
-    pub(super) held: Vec<(ChunkId, Held)>,
-}
-
 impl Core {
-    pub(super) fn log_load(&mut self, view: View, seen: Seen) {
+    /// Records a policy step before its decisions are carried out. `first`: it is this leader's first step.
+    pub(super) fn log_load(&mut self, view: View, first: bool, limits: Limits, outcome: &Outcome) {
         let named: BTreeSet<ChunkId> = view.chunks.iter().map(|chunk| chunk.chunk).collect();
         let special = |chunk: &&ChunkView| chunk.under_way.is_some() || chunk.replicas.len() > chunk.goal;
         let special = view.chunks.iter().filter(special).map(|chunk| chunk.chunk).collect();
@@ -34,7 +27,7 @@ impl Core {
             rest.write.0 = rest.write.0.saturating_add(write.0);
         }
         let names: BTreeMap<ChunkId, &str> =
-            seen.held.iter().map(|(chunk, held)| (*chunk, held.name())).collect();
+            outcome.held.iter().map(|(chunk, held)| (*chunk, held.name())).collect();
         let chunk = |view: ChunkView| {
             let meta = self.state.chunks.get(view.chunk)?;
             let held = names.get(&view.chunk).map(|name| (*name).to_owned());
@@ -43,16 +36,16 @@ impl Core {
         let second = LoadSecond {
             at: self.now.mono,
             wall: self.now.wall,
-            first: seen.first,
+            first,
             thresholds: self.state.policy,
-            limits: seen.limits,
+            limits,
             pace: self.balancing.load.pace,
             budget_bytes: view.budget_bytes,
             chunks: view.chunks.into_iter().filter_map(chunk).collect(),
             rest,
             gone: logged.difference(&named).copied().collect(),
             servers: view.servers,
-            decisions: seen.decisions,
+            decisions: outcome.decisions.clone(),
         };
         self.engine.emit(Effect::LogLoad { second: Box::new(second) });
     }

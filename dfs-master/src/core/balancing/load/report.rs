@@ -1,11 +1,14 @@
 //! Serves operator requests for load reports and for changes to the policy's settings.
 
+use std::cmp::Reverse;
+
 use dfs_proto::admin::{
     ChangeReport, ChunkChange, ChunkChanges, ChunkExplained, ChunkHeatReport, ChunkThresholds, ExplainChunk,
     ExplainedRates, Heat, HeatReport, Policy, PolicyReport,
 };
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::path_in_words;
 use serde_bytes::ByteBuf;
 
@@ -62,8 +65,7 @@ impl Core {
             effective: Some((scale.format(limits.max), scale.format(limits.min))),
             basis: Some(limits.basis(Profile::default())),
         };
-        let after = self.after_durable(self.state.applied);
-        self.reply_at(caller, &report, self.state.applied, after);
+        self.reply_at(caller, &report, self.state.applied, self.after_durable(self.state.applied));
     }
 
     pub(super) fn limits(&self) -> Limits {
@@ -74,29 +76,21 @@ impl Core {
         let most = usize::try_from(request.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
         let chunks: Vec<(ChunkId, Option<ChunkSlot>)> = match request.ino {
             Some(ino) => {
-                let of = self.state.ns.chunks(ino, dfs_proto::units::ChunkIndex(0), u64::MAX)?;
-                of.into_iter()
-                    .map(|(index, chunk)| (chunk, Some(ChunkSlot { ino, index })))
-                    .take(most)
-                    .collect()
+                let of = self.state.ns.chunks(ino, ChunkIndex(0), u64::MAX)?.into_iter().take(most);
+                of.map(|(index, chunk)| (chunk, Some(ChunkSlot { ino, index }))).collect()
             }
             None => {
-                let mut busy: Vec<(u64, ChunkId)> = self
-                    .balancing
-                    .load
-                    .chunks
-                    .iter()
-                    .map(|(chunk, tracked)| (tracked.read.0.saturating_add(tracked.write.0), *chunk))
-                    .filter(|(cost, _)| *cost > 0)
-                    .collect();
-                let hotter = |a: &(u64, ChunkId), b: &(u64, ChunkId)| b.0.cmp(&a.0).then(a.1.cmp(&b.1));
+                let tracked = self.balancing.load.chunks.iter();
+                let costs =
+                    tracked.map(|(chunk, it)| (Reverse(it.read.0.saturating_add(it.write.0)), *chunk));
+                let mut busy: Vec<_> = costs.filter(|(Reverse(cost), _)| *cost > 0).collect();
                 // Requests come every 2 s and want a few of up to 100,000 chunks, so do not sort the rest.
                 if busy.len() > most {
-                    busy.select_nth_unstable_by(most, hotter);
+                    busy.select_nth_unstable(most);
                     busy.truncate(most);
                 }
-                busy.sort_by(hotter);
-                busy.into_iter().map(|(_, chunk)| (chunk, None)).take(most).collect()
+                busy.sort();
+                busy.into_iter().map(|(_, chunk)| (chunk, None)).collect()
             }
         };
         let limits = self.limits();
@@ -164,23 +158,18 @@ impl Core {
         // Only operators request this, so searching large directories is acceptable.
         heat.path = self.state.ns.path_of(heat.ino).map_or(heat.path, ByteBuf::from);
         let load = |server| self.cluster.servers().get(server).map(|live| live.load).unwrap_or_default();
-        let is_unknown =
-            |server| load(server).utilisation_unknown || !self.cluster.servers().is_up(server, self.now.mono);
+        let is_unknown = |server| load(server).utilisation_unknown || !self.is_up(server);
         let tracked = self.balancing.load.chunks.get(&chunk);
         let (read, scale) =
             (tracked.map(TrackedChunk::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
         let [total, per_replica, max, min] =
             [read, read.spread_over(super::readers(&meta)), limits.max, limits.min]
                 .map(|rate| scale.format(rate));
+        let members = meta.layout.replicas();
         Ok(ChunkExplained {
             heat,
-            utilisation: meta
-                .layout
-                .replicas()
-                .iter()
-                .map(|server| load(server).utilisation_permille)
-                .collect(),
-            utilisation_unknown: meta.layout.replicas().iter().map(is_unknown).collect(),
+            utilisation: members.iter().map(|server| load(server).utilisation_permille).collect(),
+            utilisation_unknown: members.iter().map(is_unknown).collect(),
             rates: Some(ExplainedRates { total, per_replica, max, min }),
             lower_in_ms: tracked.and_then(|tracked| tracked.held.as_ref()?.lower_in_ms()),
             max_milli: limits.max.0,
@@ -211,21 +200,12 @@ impl Core {
         let tracked = self.balancing.load.chunks.get(&chunk).unwrap_or(&untracked);
         let (wording, replicas, goal) =
             (self.wording(chunk, limits), super::readers(meta), self.state.goal_of(meta).max(1));
-        let down = meta
-            .layout
-            .replicas()
-            .iter()
-            .find(|server| !self.cluster.servers().is_up(*server, self.now.mono));
-        match (
-            self.under_way(chunk, meta),
-            tracked.held.as_ref().filter(|held| **held != Held::UnderWay),
-            down,
-        ) {
+        let down = meta.layout.replicas().iter().find(|server| !self.is_up(*server));
+        let held = tracked.held.as_ref().filter(|held| **held != Held::UnderWay);
+        match (self.under_way(chunk, meta), held, down) {
             (Some(UnderWay::Raise { to_come }), ..) => {
-                format!(
-                    "raising to {} replicas; copies are in progress",
-                    meta.layout.replicas().len() + to_come
-                )
+                let total = meta.layout.replicas().len() + to_come;
+                format!("raising to {total} replicas; copies are in progress")
             }
             (Some(UnderWay::Lower), ..) => "a surplus replica is being removed".to_owned(),
             (Some(UnderWay::Other), ..) if meta.is_coded() => {

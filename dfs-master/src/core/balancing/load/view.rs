@@ -96,12 +96,8 @@ impl Core {
         let load = |server| self.cluster.servers().get(server).map(|live| live.load.utilisation_permille);
         let rank = |(number, fragment): &(u8, Fragment)| {
             let serves = health.fragments[usize::from(*number)].is_serving();
-            (
-                !meta.layout.replicas().contains(fragment.server),
-                serves,
-                *number < stripe.shape.code.data,
-                load(fragment.server),
-            )
+            let lacks_replica = !meta.layout.replicas().contains(fragment.server);
+            (lacks_replica, serves, *number < stripe.shape.code.data, load(fragment.server))
         };
         stripe.numbered().max_by_key(rank).map(|(_, fragment)| fragment.server)
     }
@@ -112,27 +108,18 @@ impl Core {
 
     /// Returns whether the chunk was written in the last few seconds.
     pub(super) fn is_written(&self, chunk: ChunkId) -> bool {
-        self.balancing
-            .load
-            .chunks
-            .get(&chunk)
-            .is_some_and(|tracked| tracked.writes.quiet_in_ms(self.now.mono) > 0)
+        let tracked = self.balancing.load.chunks.get(&chunk);
+        tracked.is_some_and(|tracked| tracked.writes.quiet_in_ms(self.now.mono) > 0)
     }
 
     pub(super) fn under_way(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<UnderWay> {
-        let load = &self.balancing.load;
-        if let Some(raise) = load.raises.get(&chunk) {
+        if let Some(raise) = self.balancing.load.raises.get(&chunk) {
+            let to_come = raise.steps().len();
             // Lanes are no decision of the policy, and take the space of one replica.
-            return Some(if raise.crowd.is_some() {
-                UnderWay::Other
-            } else {
-                UnderWay::Raise { to_come: raise.steps().len() }
-            });
+            return Some(if raise.crowd.is_some() { UnderWay::Other } else { UnderWay::Raise { to_come } });
         }
-        if meta.leaving.is_some()
-            || self.replication.intents().lowering(chunk).is_some()
-            || self.replication.intents().is_shed(chunk)
-        {
+        let intents = self.replication.intents();
+        if meta.leaving.is_some() || intents.lowering(chunk).is_some() || intents.is_shed(chunk) {
             return Some(UnderWay::Lower);
         }
         let other = !meta.is_active()
@@ -140,9 +127,8 @@ impl Core {
             || self.is_being_decoded(meta)
             || self.replicas().health_of(chunk, meta).is_some_and(|health| !health.is_whole())
             || !meta.learners.is_empty()
-            || self.replication.intents().moved_off(chunk, meta).is_some()
-            || self.replication.recovery().is_running(chunk)
-            || self.replication.backfills().is_running(chunk);
+            || intents.moved_off(chunk, meta).is_some()
+            || self.replication.is_reconfiguring(chunk);
         other.then_some(UnderWay::Other)
     }
 
@@ -193,14 +179,13 @@ impl Core {
     }
 
     fn condition(&self, server: &Server) -> Condition {
-        let takes = || self.cluster.candidate(server.num).is_some();
-        if !self.cluster.servers().is_up(server.num, self.now.mono) {
+        if !self.is_up(server.num) {
             Condition::Down
         } else if server.draining {
             Condition::Draining
         } else if self.cluster.is_being_emptied(&self.state, server.num) {
             Condition::ReadOnly
-        } else if takes() {
+        } else if self.cluster.candidate(server.num).is_some() {
             Condition::Serving
         } else {
             Condition::Down

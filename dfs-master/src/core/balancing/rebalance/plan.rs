@@ -70,10 +70,8 @@ pub(crate) struct Move {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MoveReason {
     /// The usage ratios of the source and the target when the move was planned.
-    Usage {
-        from_permille: u64,
-        to_permille: u64,
-    },
+    Usage { from_permille: u64, to_permille: u64 },
+    /// The source is outside the chunk's storage class.
     Class,
 }
 
@@ -139,11 +137,8 @@ pub(super) fn plan(mut usages: Vec<ServerUsage>, movable: &[Movable], active: bo
     let reach = SERVERS + most;
     let ends = |class: Vec<&ServerUsage>| {
         let (emptiest, others) = class.split_at(reach.min(class.len()));
-        emptiest
-            .iter()
-            .chain(others.iter().rev().take(reach))
-            .map(|usage| (*usage).clone())
-            .collect::<Vec<_>>()
+        let fullest = others.iter().rev().take(reach);
+        emptiest.iter().chain(fullest).map(|usage| (*usage).clone()).collect::<Vec<_>>()
     };
     let mut ends: Vec<ServerUsage> = by_class(&usages).into_iter().flat_map(ends).collect();
     let sources: BTreeSet<ServerNum> = ends.iter().map(|usage| usage.server).collect();
@@ -186,11 +181,8 @@ fn next_move(
                 continue;
             }
             let first = movable.partition_point(|chunk| chunk.from < from.server);
-            let of = movable[first..]
-                .iter()
-                .take_while(|chunk| chunk.from == from.server)
-                .filter(|chunk| !moved.contains(&chunk.chunk));
-            if let Some(chunk) = of.into_iter().find(|chunk| is_better(usages, chunk, from, to)) {
+            let mut of = movable[first..].iter().take_while(|chunk| chunk.from == from.server);
+            if let Some(chunk) = of.find(|it| !moved.contains(&it.chunk) && is_better(usages, it, from, to)) {
                 let why = MoveReason::Usage { from_permille: from.permille(), to_permille: to.permille() };
                 let (from, to) = (from.server, to.server);
                 return Some(Move { chunk: chunk.chunk, from, to, bytes: chunk.bytes, why });

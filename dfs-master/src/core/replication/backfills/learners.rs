@@ -1,8 +1,8 @@
 //! Carries out backfills: proposes learners, asks their primaries to copy, and follows up on promotions and failures.
 
 use dfs_proto::chunk::Member;
-use dfs_proto::control::{AddLearner, ServerEvent};
-use dfs_proto::ids::{ChunkId, LogIndex, Seq, ServerNum};
+use dfs_proto::control::AddLearner;
+use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 
@@ -74,8 +74,7 @@ impl Core {
     /// Asks the primaries to backfill the learners of an applied record.
     pub(crate) fn learners_applied(&mut self, index: LogIndex, learners: &[LearnerChange]) {
         for LearnerChange { chunk, server } in learners {
-            let meta = self.state.chunks.get(*chunk).filter(|meta| meta.learners.contains(server));
-            match meta {
+            match self.state.chunks.get(*chunk).filter(|meta| meta.learners.contains(server)) {
                 Some(meta) => {
                     // A finalization in progress does not include the future member.
                     self.replication.finalizer.cancel_finalize(*chunk, self.now.mono);
@@ -99,13 +98,7 @@ impl Core {
         }
     }
 
-    pub(super) fn send_add_learner(
-        &mut self,
-        index: LogIndex,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        target: ServerNum,
-    ) {
+    fn send_add_learner(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
         let boot = self.cluster.servers().get(target).and_then(|live| live.boot);
         let (Some(boot), Some(source)) = (boot, meta.layout.replicas().primary()) else {
             return self.drop_learner(chunk, target);
@@ -166,16 +159,9 @@ impl Core {
 
     /// Ends a backfill that produced no member.
     fn learner_lost(&mut self, chunk: ChunkId, target: ServerNum) {
-        if let Some(ChunkMeta { version, config, .. }) =
-            self.replication.abandon_backfill(context!(self), chunk, target)
-        {
-            self.cluster.queue_event(
-                target,
-                self.state.applied,
-                ServerEvent::NotMember { chunk, version, config },
-            );
-            self.replica_event(chunk, ReplicaEvent::BackfillFailed { server: target });
-        }
+        let Some(meta) = self.replication.abandon_backfill(context!(self), chunk, target) else { return };
+        self.retire_replica(self.state.applied, chunk, &meta, target);
+        self.replica_event(chunk, ReplicaEvent::BackfillFailed { server: target });
     }
 
     /// Follows up on the promotion of a learner.
@@ -185,8 +171,7 @@ impl Core {
         if !is_confirmed {
             self.cluster.request_scan();
         }
-        let config = self.replicas().active_config(chunk, &meta, Vec::new(), Seq(0));
-        self.notify_confirmed(index, &config, meta.layout.replicas(), None);
+        self.notify_members(index, chunk, &meta);
         self.replication.gc.not_stale(target, chunk);
         self.replica_event(chunk, ReplicaEvent::Added { meta: &meta, server: target });
         if meta.layout.is_above(self.state.goal_of(&meta)) {

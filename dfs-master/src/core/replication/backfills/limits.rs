@@ -24,8 +24,8 @@ pub(super) fn seeded_limit(cx: &Context<'_>, server: ServerNum) -> usize {
 
 impl Backfills {
     pub(crate) fn is_at_backfill_limit(&self, cx: &Context<'_>, server: ServerNum, most: usize) -> bool {
-        let load = cx.cluster.servers().get(server).map_or(0, |live| live.load.utilisation_permille);
-        let is_busy = load > BUSY_PERMILLE || cx.cluster.is_slower_than_usual(server);
+        let is_busy =
+            cx.cluster.utilisation(server) > Some(BUSY_PERMILLE) || cx.cluster.is_slower_than_usual(server);
         let most =
             if is_busy { most.min(BACKFILLS_WHILE_BUSY.max(cx.cluster.disk_count(server))) } else { most };
         self.count_on(server) >= most.min(BACKFILLS_MAX)
@@ -43,15 +43,10 @@ impl Backfills {
         is_used && self.pauses.get(&server).is_some_and(|until| cx.now.mono < *until)
     }
 
-    /// Returns whether the server can start no further repair. `is_drain_only`: the chunk has all its replicas.
-    pub(super) fn is_at_repair_limit(
-        &self,
-        cx: &Context<'_>,
-        server: ServerNum,
-        is_drain_only: bool,
-    ) -> bool {
+    /// Returns whether the server can start no further repair. `drain_only`: the chunk has all its replicas.
+    pub(super) fn is_at_repair_limit(&self, cx: &Context<'_>, server: ServerNum, drain_only: bool) -> bool {
         let disks = cx.cluster.disk_count(server);
-        if !is_drain_only {
+        if !drain_only {
             return self.is_at_backfill_limit(cx, server, BACKFILLS_PER_DISK * disks);
         }
         // Conversions must not keep a drain from starting. They pause once it runs.

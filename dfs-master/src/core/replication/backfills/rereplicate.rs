@@ -82,20 +82,11 @@ impl Core {
         }
         self.replication.backfills.want(chunk, meta.layout.replicas().len(), true);
         let holders: Vec<ServerNum> = meta.layout.holders().collect();
-        match self.cluster.choose(&holders, 1, 1) {
-            Ok(_) => Status::Recovering,
-            Err(Status::NoSpace)
-                if self.replication.gc.awaits_space(
-                    context!(self),
-                    Need::Write,
-                    Purge::IfNeeded,
-                    |server| !holders.contains(&server),
-                ) =>
-            {
-                Status::Recovering
-            }
-            Err(status) => status,
-        }
+        let Err(status) = self.cluster.choose(&holders, 1, 1) else { return Status::Recovering };
+        let is_other = |server| !holders.contains(&server);
+        let awaits_space = status == Status::NoSpace
+            && self.replication.gc.awaits_space(context!(self), Need::Write, Purge::IfNeeded, is_other);
+        if awaits_space { Status::Recovering } else { status }
     }
 
     pub(crate) fn repair_tick(&mut self) {

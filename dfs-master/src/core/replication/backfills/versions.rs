@@ -4,8 +4,7 @@
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
-use super::keys_of_chunk;
-use crate::core::replication::ReplicaView;
+use crate::core::replication::{ReplicaView, keys_of_chunk};
 use crate::core::state::chunks::ChunkMeta;
 
 /// A version waits this long for another's backfill. One that takes longer may never finish.
@@ -15,21 +14,18 @@ impl ReplicaView<'_> {
     /// Returns whether one of the versions is being copied, after which it is the best seed.
     pub(super) fn is_copying_any(&self, versions: &[ChunkId]) -> bool {
         let running = |version: &ChunkId| self.replication.backfills.running.range(keys_of_chunk(*version));
-        versions
-            .iter()
-            .flat_map(running)
-            .any(|(_, it)| !it.is_for_load && self.now.mono.ms_since(it.since) < TURN_MS)
+        let mut backfills = versions.iter().flat_map(running);
+        backfills.any(|(_, it)| !it.is_for_load && self.now.mono.ms_since(it.since) < TURN_MS)
     }
 
     /// Returns the servers that lack the chunk, but have or are receiving the nearest version for which there are any.
     pub(crate) fn servers_of_versions(&self, meta: &ChunkMeta, versions: &[ChunkId]) -> Vec<ServerNum> {
+        let is_target =
+            |it: &ServerNum| !meta.layout.is_held_by(*it) && self.cluster.candidate(*it).is_some();
         let servers = |version: &ChunkId| -> Option<Vec<ServerNum>> {
             let other = self.state.chunks.get(*version)?;
             let all = other.layout.replicas().iter().chain(self.replication.backfills.targets(*version));
-            Some(
-                all.filter(|it| !meta.layout.is_held_by(*it) && self.cluster.candidate(*it).is_some())
-                    .collect(),
-            )
+            Some(all.filter(is_target).collect())
         };
         versions.iter().filter_map(servers).find(|servers| !servers.is_empty()).unwrap_or_default()
     }

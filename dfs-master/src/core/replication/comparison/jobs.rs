@@ -110,13 +110,8 @@ pub(crate) struct Comparisons {
 
 impl Comparisons {
     pub(super) fn add(&mut self, chunk: ChunkId, reason: Reason) {
-        let job = self.jobs.entry(chunk).or_insert(Job {
-            reason,
-            step: Step::Waiting,
-            not_before: Micros(0),
-            waits: 0,
-            attempts: 0,
-        });
+        let new = Job { reason, step: Step::Waiting, not_before: Micros(0), waits: 0, attempts: 0 };
+        let job = self.jobs.entry(chunk).or_insert(new);
         job.reason = job.reason.max(reason);
     }
 
@@ -179,9 +174,8 @@ impl Comparisons {
 
     /// Returns whether a recovery must compare the chunk's blocks, whatever the sequence numbers say.
     pub(crate) fn is_suspect(&self, chunk: ChunkId) -> bool {
-        self.jobs
-            .get(&chunk)
-            .is_some_and(|job| matches!(job.step, Step::Suspect | Step::Pausing | Step::Recovering))
+        let step = self.jobs.get(&chunk).map(|job| &job.step);
+        matches!(step, Some(Step::Suspect | Step::Pausing | Step::Recovering))
     }
 
     pub(super) fn is_pausing(&self, chunk: ChunkId) -> bool {
@@ -195,10 +189,8 @@ impl Comparisons {
 
     /// Returns the servers that are checking a stripe.
     pub(super) fn checkers(&self) -> BTreeSet<ServerNum> {
-        self.jobs
-            .values()
-            .filter_map(|job| if let Step::Checking(server) = job.step { Some(server) } else { None })
-            .collect()
+        let checker = |job: &Job| if let Step::Checking(server) = job.step { Some(server) } else { None };
+        self.jobs.values().filter_map(checker).collect()
     }
 
     pub(super) fn suspects(&self) -> impl Iterator<Item = ChunkId> {
@@ -212,11 +204,8 @@ impl Comparisons {
             Step::Pausing | Step::Checking(_) => false,
             Step::Waiting | Step::Suspect | Step::Recovering | Step::Locating(_) => now >= job.not_before,
         };
-        self.jobs
-            .iter()
-            .filter(|(_, job)| is_due(job))
-            .map(|(chunk, job)| (*chunk, job.step.clone()))
-            .collect()
+        let due = self.jobs.iter().filter(|(_, job)| is_due(job));
+        due.map(|(chunk, job)| (*chunk, job.step.clone())).collect()
     }
 
     pub(super) fn set_step(&mut self, chunk: ChunkId, step: Step) {
@@ -270,10 +259,8 @@ impl Comparisons {
             if self.results.len() >= RESULTS_MAX {
                 self.results.clear();
             }
-            self.results.insert(
-                chunk,
-                (equal_in, now.plus_ms(if equal_in.is_some() { EQUAL_MS } else { FAILED_MS })),
-            );
+            let valid_ms = if equal_in.is_some() { EQUAL_MS } else { FAILED_MS };
+            self.results.insert(chunk, (equal_in, now.plus_ms(valid_ms)));
         }
     }
 
@@ -282,10 +269,8 @@ impl Comparisons {
         let mut batches = BTreeMap::new();
         for (chunk, &Job { reason, ref step, .. }) in &self.jobs {
             let Step::Hashing((version, _), hashes) = step else { continue };
-            for (server, _) in hashes
-                .iter()
-                .filter(|(server, hash)| *hash == ReplicaHash::Postponed && !self.calls.contains_key(server))
-            {
+            let unhashed = hashes.iter().filter(|(_, hash)| *hash == ReplicaHash::Postponed);
+            for (server, _) in unhashed.filter(|(server, _)| !self.calls.contains_key(server)) {
                 let batch = batches.entry(*server).or_insert(Batch { reason, chunks: Vec::new() });
                 if reason > batch.reason {
                     *batch = Batch { reason, chunks: Vec::new() };

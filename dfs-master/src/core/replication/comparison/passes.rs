@@ -80,12 +80,10 @@ impl Passes {
 
     /// Queues the IDs from an uncompared chunk up to the next chunk for the log, so that the remaining ranges stay few.
     pub(super) fn note_compared(&mut self, state: &State, chunk: ChunkId) {
-        if let Some(range) =
-            state.comparison.uncompared_from(chunk).next().filter(|range| range.start == chunk)
-        {
-            self.compared
-                .push(chunk..ids_from(state, chunk).nth(1).map_or(range.end, |next| next.min(range.end)));
-        }
+        let mut uncompared = state.comparison.uncompared_from(chunk);
+        let Some(range) = uncompared.next().filter(|range| range.start == chunk) else { return };
+        let end = ids_from(state, chunk).nth(1).map_or(range.end, |next| next.min(range.end));
+        self.compared.push(chunk..end);
     }
 
     fn advance_first(&mut self, state: &State, jobs: &mut Comparisons, now: Micros) {
@@ -186,9 +184,8 @@ impl Replication {
             let disks = cx.cluster.servers().iter().flat_map(|(_, live)| &live.scrub.disks);
             let period_ms =
                 disks.map(|disk| disk.period_s.saturating_mul(1000) / 100 * PLANNED_PERCENT).min();
-            if !period_ms
-                .is_some_and(|period_ms| passes.begin_periodic(state, jobs, wall_ms(cx.now.wall), period_ms))
-            {
+            let now_ms = wall_ms(cx.now.wall);
+            if !period_ms.is_some_and(|period_ms| passes.begin_periodic(state, jobs, now_ms, period_ms)) {
                 passes.periodic_due = now.plus_ms(REVIEW_MS);
             }
         }

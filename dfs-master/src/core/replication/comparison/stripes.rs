@@ -30,9 +30,8 @@ pub(crate) struct StripeCheck {
 impl Replication {
     /// Returns the coded chunks that have failed their check and could not be repaired.
     pub(crate) fn differing_stripes(&self, state: &State) -> impl Iterator<Item = ChunkId> {
-        self.comparisons
-            .suspects()
-            .filter(|chunk| state.chunks.get(*chunk).is_some_and(|meta| meta.is_coded()))
+        let is_coded = |chunk: &ChunkId| state.chunks.get(*chunk).is_some_and(|meta| meta.is_coded());
+        self.comparisons.suspects().filter(is_coded)
     }
 }
 
@@ -55,28 +54,20 @@ impl Core {
         let fragments = stripe.numbered().zip(health.fragments).map(|((number, fragment), state)| {
             Some((fragment.id, state.member().filter(|_| omitted != Some(number))?))
         });
+        let (shape, digest) = (stripe.shape, meta.digest);
         let request = BuildChunk {
             term: self.term(),
-            source: BuildSource::Stripe {
-                shape: stripe.shape,
-                digest: meta.digest,
-                fragments: fragments.collect(),
-            },
-            product: Product::Blocks { first: 0, count: stripe.shape.blocks },
-            digest: Some(meta.digest),
+            source: BuildSource::Stripe { shape, digest, fragments: fragments.collect() },
+            product: Product::Blocks { first: 0, count: shape.blocks },
+            digest: Some(digest),
             to: None,
             is_urgent: false,
             salvages: false,
         };
         let check = StripeCheck { chunk, config: meta.config, omitted };
         self.replication.comparisons.set_step(chunk, Step::Checking(checker.server));
-        if !self.call(
-            checker.server,
-            &request,
-            PendingCall::CheckStripe(check),
-            HASH_DEADLINE_MS,
-            self.state.applied,
-        ) {
+        let pending_call = PendingCall::CheckStripe(check);
+        if !self.call(checker.server, &request, pending_call, HASH_DEADLINE_MS, self.state.applied) {
             self.stripe_checked(check, Err(Status::Disconnected));
         }
     }
@@ -99,10 +90,8 @@ impl Core {
                 jobs.finish(chunk, None, now);
                 self.piece_failed(wrong.id, wrong.server, PieceFault::Failed);
                 self.recall_cached_data(chunk);
-                (
-                    Severity::Warning,
-                    format!("the one on {} is wrong, and will be replaced", self.server_name(wrong.server)),
-                )
+                let name = self.server_name(wrong.server);
+                (Severity::Warning, format!("the one on {name} is wrong, and will be replaced"))
             }
             // The earlier attempts give a server time to report blocks that fail their own checksums.
             (Err(Status::Corrupt), _) if jobs.is_last_attempt(chunk) => {
@@ -114,11 +103,9 @@ impl Core {
                 if !is_news {
                     return;
                 }
-                (
-                    Severity::Error,
-                    "the parity does not show which is wrong; check the file, or restore it from a backup"
-                        .to_owned(),
-                )
+                let outcome =
+                    "the parity does not show which is wrong; check the file, or restore it from a backup";
+                (Severity::Error, outcome.to_owned())
             }
             (Err(_), _) => return jobs.retry(chunk, Step::Waiting, now),
         };

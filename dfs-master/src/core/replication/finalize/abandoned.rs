@@ -3,14 +3,12 @@
 //! An open that would receive a grant waits briefly for this. If the chunks are not finalized in time, it
 //! succeeds without a grant.
 
-use std::collections::BTreeMap;
-
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 
 use super::FinalizeReason;
 use crate::core::Core;
 use crate::core::coherence::abandoned_writes::WriteDoubt;
-use crate::core::replication::{Context, Replication, context};
+use crate::core::replication::{ByServer, Context, Replication, context};
 
 /// Most finalizations that one open starts. A file with more chunks is opened without a grant, and the next open
 /// continues.
@@ -35,15 +33,11 @@ impl Replication {
     }
 
     /// Creates jobs for the file's chunks with abandoned writes. Returns each primary's chunks, and whether all have a job.
-    fn begin_finalize_file(
-        &mut self,
-        cx: &Context<'_>,
-        ino: Ino,
-    ) -> (BTreeMap<ServerNum, Vec<ChunkId>>, bool) {
+    fn begin_finalize_file(&mut self, cx: &Context<'_>, ino: Ino) -> (ByServer, bool) {
         let finalizer = &self.finalizer;
         let others = cx.coherence.abandoned().chunks_of(ino).filter(|chunk| !finalizer.is_finalizing(*chunk));
         let chunks: Vec<ChunkId> = others.take(PER_OPEN_MAX).collect();
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_server = ByServer::new();
         let mut all_started = chunks.len() < PER_OPEN_MAX;
         for chunk in chunks {
             match self.begin_finalize_abandoned(cx, chunk) {
@@ -61,11 +55,9 @@ impl Core {
         let may_wait = match self.writes_in_doubt(ino, write) {
             WriteDoubt::None => return GrantReadiness::Ready,
             WriteDoubt::Presumed => {
-                let (finalizer, now) = (&mut self.replication.finalizer, self.now.mono);
-                self.coherence
-                    .abandoned()
-                    .chunks_of(ino)
-                    .for_each(|chunk| finalizer.schedule_now(chunk, now));
+                for chunk in self.coherence.abandoned().chunks_of(ino) {
+                    self.replication.finalizer.schedule_now(chunk, self.now.mono);
+                }
                 return GrantReadiness::InDoubt;
             }
             WriteDoubt::Blocking { may_wait } => may_wait,

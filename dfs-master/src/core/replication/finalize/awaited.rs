@@ -3,8 +3,6 @@
 //! An idle chunk can wait for a member that fails to finalize it. An awaited one continues without that member, as it
 //! would for a write. It also interrupts its backfills, which resume later.
 
-use std::collections::BTreeMap;
-
 use dfs_proto::control::{COMMAND_BATCH, ServerEvent};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
@@ -27,8 +25,9 @@ const OBSTACLE_MS: u64 = 2_000;
 /// A chunk is no longer awaited after this long without a request. Waiters repeat theirs at least once a second.
 const IDLE_MS: u64 = 5_000;
 
+/// The wait for one chunk.
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+pub(super) struct Awaited {
     since: Micros,
     last_request: Micros,
     /// The member that has missed a deadline.
@@ -37,31 +36,23 @@ struct Entry {
     obstacle: Option<(ServerNum, Status, Micros)>,
 }
 
-/// The awaited chunks.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Awaited(BTreeMap<ChunkId, Entry>);
-
 impl Awaited {
-    pub(super) fn defers_backfill(&self, chunk: ChunkId) -> bool {
-        self.0.get(&chunk).is_some_and(|entry| {
-            entry.obstacle.is_none() && entry.last_request.ms_since(entry.since) < DEFER_MAX_MS
-        })
-    }
-
-    pub(super) fn remove_chunk(&mut self, chunk: ChunkId) {
-        self.0.remove(&chunk);
-    }
-
-    pub(super) fn expire(&mut self, now: Micros) {
-        self.0.retain(|_, entry| now.ms_since(entry.last_request) < IDLE_MS);
+    pub(super) fn is_expired(&self, now: Micros) -> bool {
+        now.ms_since(self.last_request) >= IDLE_MS
     }
 }
 
 impl Finalizer {
+    /// Returns whether the chunk must be finalized before its next backfill.
+    pub(crate) fn defers_backfill(&self, chunk: ChunkId) -> bool {
+        let entry = self.awaited.get(&chunk);
+        entry.is_some_and(|it| it.obstacle.is_none() && it.last_request.ms_since(it.since) < DEFER_MAX_MS)
+    }
+
     /// Records a request for the chunk. Once its grace period is over, returns the members that have not replied in time.
     fn note_awaited(&mut self, chunk: ChunkId, meta: &ChunkMeta, now: Micros) -> Option<Vec<ServerNum>> {
-        let new = Entry { since: now, last_request: now, late: None, obstacle: None };
-        let entry = self.awaited.0.entry(chunk).or_insert(new);
+        let new = Awaited { since: now, last_request: now, late: None, obstacle: None };
+        let entry = self.awaited.entry(chunk).or_insert(new);
         entry.last_request = now;
         if now.ms_since(entry.since) < GRACE_MS {
             return None;
@@ -78,7 +69,7 @@ impl Finalizer {
 
     /// Returns the member that keeps an awaited chunk from being finalized and cannot be excluded, with its error.
     pub(crate) fn finalization_obstacle(&self, chunk: ChunkId, now: Micros) -> Option<(ServerNum, Status)> {
-        let (server, status, at) = self.awaited.0.get(&chunk)?.obstacle?;
+        let (server, status, at) = self.awaited.get(&chunk)?.obstacle?;
         (now.ms_since(at) < OBSTACLE_MS).then_some((server, status))
     }
 }
@@ -112,7 +103,7 @@ impl ReplicaView<'_> {
 
     /// Returns whether the chunk can be neither written nor finalized until a server returns or an operator acts.
     pub(crate) fn is_unavailable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let entry = self.replication.finalizer.awaited.0.get(&chunk);
+        let entry = self.replication.finalizer.awaited.get(&chunk);
         let is_overdue = entry.is_some_and(|entry| self.now.mono.ms_since(entry.since) >= RECOVERY_MAX_MS);
         self.all_faulty(chunk, meta, |_, _| true)
             || (is_overdue && !meta.is_active())
@@ -130,19 +121,15 @@ impl Replication {
         status: Status,
     ) -> bool {
         let (is_stalled, now) = (cx.cluster.is_stalled(server), cx.now.mono);
-        let Some(entry) = self.finalizer.awaited.0.get_mut(&chunk) else { return false };
-        let since = entry.since;
+        let Some(entry) = self.finalizer.awaited.get_mut(&chunk) else { return false };
+        let (since, meta) = (entry.since, cx.state.chunks.get(chunk));
         let is_unfit = match status {
             Status::DiskFailed | Status::Io | Status::NoSpace => true,
             // A busy disk may need more than one deadline for its sync.
             Status::Deadline => is_stalled || entry.late.replace(server) == Some(server),
-            _ => cx
-                .state
-                .chunks
-                .get(chunk)
-                .is_some_and(|meta| self.view(cx).is_stuck(chunk, &meta, server, since)),
+            _ => meta.as_ref().is_some_and(|meta| self.view(cx).is_stuck(chunk, meta, server, since)),
         };
-        let Some(meta) = cx.state.chunks.get(chunk).filter(|_| is_unfit) else { return false };
+        let Some(meta) = meta.filter(|_| is_unfit) else { return false };
         let is_healthy = |(at, other): (usize, ServerNum)| {
             other != server
                 && self.view(cx).serves(chunk, &meta, at, other)
@@ -151,7 +138,7 @@ impl Replication {
                 && cx.cluster.servers().get(other).is_some_and(|live| !live.is_read_only())
         };
         let has_healthier = meta.layout.replicas().iter().enumerate().any(is_healthy);
-        if !has_healthier && let Some(entry) = self.finalizer.awaited.0.get_mut(&chunk) {
+        if !has_healthier && let Some(entry) = self.finalizer.awaited.get_mut(&chunk) {
             entry.obstacle = Some((server, status, now));
         }
         has_healthier

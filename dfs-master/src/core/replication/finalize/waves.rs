@@ -10,7 +10,7 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
 use super::{Finalizer, RETRY_MS};
-use crate::core::replication::{Context, Replication};
+use crate::core::replication::{ByServer, Context, Replication};
 use crate::core::state::State;
 
 /// Most idle chunks queued. A later scan finds the others.
@@ -108,8 +108,8 @@ impl Finalizer {
             if wave.len() >= WAVE_CHUNKS || jobs.len() >= JOBS_MAX {
                 break;
             }
-            let load = cx.cluster.servers().get(*primary).map_or(0, |live| live.load.utilisation_permille);
-            let yields = load > BUSY_PERMILLE && ready.chunks.len() < COMMAND_BATCH;
+            let is_busy = cx.cluster.utilisation(*primary) > Some(BUSY_PERMILLE);
+            let yields = is_busy && ready.chunks.len() < COMMAND_BATCH;
             let most = if yields { CHUNKS_WHILE_BUSY } else { COMMAND_BATCH };
             ready.running = std::iter::from_fn(|| ready.chunks.pop_first()).take(most).collect();
             (ready.next, idle.turn) = (now.plus_ms(GATHER_MS), *primary);
@@ -122,9 +122,9 @@ impl Finalizer {
 
 impl Replication {
     /// Creates the jobs of the next wave, and returns each primary's chunks.
-    pub(super) fn start_wave(&mut self, cx: &Context<'_>) -> BTreeMap<ServerNum, Vec<ChunkId>> {
+    pub(super) fn start_wave(&mut self, cx: &Context<'_>) -> ByServer {
         self.finalizer.sort_due_chunks(cx.state, cx.now.mono);
-        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_server = ByServer::new();
         for chunk in self.finalizer.take_wave(cx) {
             let Some(meta) = cx.state.chunks.get(chunk) else { continue };
             let Some(why) = self.view(cx).finalize_reason(chunk, &meta) else { continue };

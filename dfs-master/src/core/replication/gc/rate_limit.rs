@@ -19,9 +19,10 @@ const HOUR_MS: u64 = 3_600_000;
 pub(super) struct DeletionLimit {
     since: Micros,
     gone: Amount,
-    /// Replicas deferred in the current pass, and (`held`) in the previous one.
+    /// Replicas deferred in the current pass.
     deferring: u64,
-    held: u64,
+    /// Those of the previous pass, which wait for the next hour.
+    pub(super) held: u64,
 }
 
 /// The deletions that may be ordered now.
@@ -89,11 +90,6 @@ impl DeletionLimit {
             );
         }
         self.held = held;
-    }
-
-    /// Returns the number of replicas that wait for the next hour.
-    pub(super) fn held(&self) -> u64 {
-        self.held
     }
 }
 

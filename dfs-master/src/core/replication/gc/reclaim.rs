@@ -116,18 +116,8 @@ impl Reclaim {
 
     /// Returns the servers that delete without delay.
     pub(super) fn expedited(&self, now: Micros) -> BTreeSet<ServerNum> {
-        self.servers
-            .iter()
-            .filter(|(_, state)| now < state.expedited_until)
-            .map(|(server, _)| *server)
-            .collect()
-    }
-
-    /// Returns whether an expedited server has replicas to delete.
-    pub(super) fn is_urgent(&self, now: Micros) -> bool {
-        self.servers
-            .values()
-            .any(|state| now < state.expedited_until && state.backlog.pending() != Size::default())
+        let expedited = self.servers.iter().filter(|(_, state)| now < state.expedited_until);
+        expedited.map(|(server, _)| *server).collect()
     }
 }
 
@@ -163,6 +153,12 @@ fn can_continue_without(meta: &ChunkMeta, full: ServerNum, spare: &[ServerNum]) 
 }
 
 impl Gc {
+    /// Returns whether a writer needs space that awaits deletion: an expedited server has replicas to delete.
+    pub(crate) fn is_urgent(&self, now: Micros) -> bool {
+        let mut expedited = self.reclaim.servers.values().filter(|state| now < state.expedited_until);
+        expedited.any(|state| state.backlog.pending() != Size::default())
+    }
+
     /// Adds the replicas of a chunk that has just received its tombstone to their servers' backlogs.
     pub(super) fn add_to_backlogs(&mut self, state: &State, chunk: ChunkId, bytes: u32) {
         let Some(tombstone) = state.tombstones.get(chunk) else { return };
@@ -182,27 +178,20 @@ impl Gc {
         };
         let orphans = cx.state.ns.orphans().take(ORPHAN_SCAN_MAX).filter(is_closing);
         let mut totals = BTreeMap::new();
-        for (chunk, bytes) in
-            orphans.flat_map(|ino| cx.state.replica_sizes(ino, ChunkIndex(0))).take(ORPHAN_SCAN_MAX)
-        {
-            let Some(meta) = cx.state.chunks.get(chunk).filter(|meta| cx.state.is_only_in_trash(chunk, meta))
-            else {
-                continue;
-            };
-            meta.layout
-                .pieces(bytes.into())
-                .for_each(|(server, bytes)| *totals.entry(server).or_default() += bytes);
+        let sizes = orphans.flat_map(|ino| cx.state.replica_sizes(ino, ChunkIndex(0)));
+        for (chunk, bytes) in sizes.take(ORPHAN_SCAN_MAX) {
+            let meta = cx.state.chunks.get(chunk).filter(|meta| cx.state.is_only_in_trash(chunk, meta));
+            for (server, bytes) in meta.iter().flat_map(|meta| meta.layout.pieces(bytes.into())) {
+                *totals.entry(server).or_default() += bytes;
+            }
         }
         totals
     }
 
     /// Returns the amounts of data that are stored and that await deletion.
     pub(crate) fn data_usage(&self, cx: &Context<'_>, counts: Option<Counts>) -> DataUsage {
-        let listed = self
-            .reclaim
-            .servers
-            .iter()
-            .filter(|(server, _)| !cx.cluster.is_unlisted(cx.state, **server, cx.now.mono));
+        let servers = self.reclaim.servers.iter();
+        let listed = servers.filter(|(server, _)| !cx.cluster.is_unlisted(cx.state, **server, cx.now.mono));
         let pending = listed.fold(Size::default(), |size, (_, state)| size.plus(state.backlog.pending()));
         let (is_counting, counts) =
             (counts.is_none(), counts.unwrap_or_else(|| cx.cluster.census().counts()));
@@ -227,9 +216,7 @@ impl Gc {
         let (now, orphans, none) = (cx.now.mono, self.orphan_bytes(cx), Backlog::default());
         let chunk_size = u64::from(cx.state.ns.chunk_size().bytes());
         let (mut sum, mut reported_sum) = (0_u64, 0_u64);
-        for (server, live) in
-            cx.cluster.servers().iter().filter(|(server, _)| cx.cluster.servers().is_up(*server, now))
-        {
+        for (server, live) in cx.cluster.servers().iter_up(now) {
             let backlog = self.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
             let (total, reported) = live.space();
             reported_sum += reported;
@@ -269,9 +256,8 @@ impl Gc {
         let size = state.backlog.pending().plus(state.backlog.unreported(now));
         // Preallocation can double the disk usage of a recently written chunk.
         let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
-        let is_enough = at_most >= deficit;
         // The space that a deleted snapshot frees is known only after its sweep.
-        let may_free = is_enough
+        let may_free = at_most >= deficit
             || cx.state.ns.needs_sweep()
             || (purge == Purge::IfNeeded && self.demand_trash(cx, server, deficit + chunk_size));
         if !may_free {
@@ -296,10 +282,9 @@ impl Gc {
 
     /// Lets writers wait again for the servers that have got space.
     pub(super) fn end_avoidable_waits(&mut self, cx: &Context<'_>) {
-        let awaited = self.reclaim.servers.iter().filter(|(_, state)| state.avoidable.is_some());
-        let freed: Vec<ServerNum> =
-            awaited.map(|(server, _)| *server).filter(|server| !cx.cluster.is_full(*server)).collect();
-        freed.into_iter().for_each(|server| self.reclaim.server(server).avoidable = None);
+        for (server, state) in &mut self.reclaim.servers {
+            state.avoidable.take_if(|_| !cx.cluster.is_full(*server));
+        }
     }
 
     /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
@@ -310,10 +295,8 @@ impl Gc {
         purge: Purge,
         selected: impl Fn(ServerNum) -> bool,
     ) -> bool {
-        let servers = cx.cluster.servers();
-        let up =
-            servers.iter().filter(|(server, _)| selected(*server) && servers.is_up(*server, cx.now.mono));
-        let writable = up.filter(|(_, live)| !live.is_read_only());
+        let up = cx.cluster.servers().iter_up(cx.now.mono);
+        let writable = up.filter(|(server, live)| selected(*server) && !live.is_read_only());
         let deficits = writable.map(|(server, live)| (server, need.deficit(live.space())));
         let lacking: Vec<_> = deficits.filter(|(_, deficit)| *deficit > 0).collect();
         if lacking.is_empty() {
@@ -327,11 +310,7 @@ impl Gc {
     }
 
     /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
-    pub(in crate::core::replication) fn awaits_space_for_takeover(
-        &mut self,
-        cx: &Context<'_>,
-        primary: ServerNum,
-    ) -> bool {
+    pub(crate) fn awaits_space_for_takeover(&mut self, cx: &Context<'_>, primary: ServerNum) -> bool {
         self.awaits_space(cx, Need::Takeover, Purge::IfNeeded, |other| other != primary)
             && self.may_wait_uncertain(primary, cx.now.mono)
     }
@@ -347,10 +326,8 @@ impl Gc {
         let low = cx.cluster.candidates().iter().filter(|it| it.usable_bytes() < headroom);
         let low: Vec<ServerNum> = low.map(|it| it.server).collect();
         low.iter().for_each(|server| self.expedite(*server, cx.now.mono));
-        if takers >= goal
-            || !self
-                .awaits_space(cx, Need::Write, Purge::IfNeeded, |server| low.binary_search(&server).is_ok())
-        {
+        let is_low = |server| low.binary_search(&server).is_ok();
+        if takers >= goal || !self.awaits_space(cx, Need::Write, Purge::IfNeeded, is_low) {
             return Ok(());
         }
         let full: Vec<ServerNum> = low.into_iter().filter(|server| cx.cluster.is_full(*server)).collect();
@@ -371,12 +348,9 @@ impl Gc {
 impl Context<'_> {
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
     pub(in crate::core::replication) fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
-        let disks = self.cluster.servers().get(server)?.disks.iter();
-        let disks = disks.filter(|disk| disk.failed.is_none() && disk.total_bytes > 0);
-        disks
-            .map(|disk| Need::Write.deficit((disk.total_bytes, disk.free_bytes)))
-            .filter(|deficit| *deficit > 0)
-            .min()
+        let disks = self.cluster.servers().get(server)?.working_disks().filter(|disk| disk.total_bytes > 0);
+        let deficits = disks.map(|disk| Need::Write.deficit((disk.total_bytes, disk.free_bytes)));
+        deficits.filter(|deficit| *deficit > 0).min()
     }
 
     fn spare_servers_except(&self, full: ServerNum) -> Vec<ServerNum> {
@@ -462,10 +436,8 @@ impl Replication {
 impl Core {
     /// Returns the bytes that are free, await deletion or are in the trash, on all servers that are up.
     pub(crate) fn available_bytes(&self) -> u64 {
-        self.memoized(
-            |memos| &memos.available_bytes,
-            || self.replication.gc.sum_available_bytes(context!(self), self.space()),
-        )
+        let sum = || self.replication.gc.sum_available_bytes(context!(self), self.space());
+        self.memoized(|memos| &memos.available_bytes, sum)
     }
 
     /// Prepares the allocation of a chunk with `goal` replicas.

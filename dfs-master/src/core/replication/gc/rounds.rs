@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::control::{COMMAND_BATCH, Delete, DeleteChunk, Deleted};
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
+use dfs_proto::ids::{ChunkId, ConfigNum, Ino, LogIndex, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
@@ -79,9 +79,8 @@ impl Gc {
             return None;
         }
         self.last_round = now;
-        self.reclaim
-            .open_orphans
-            .retain(|ino, _| cx.state.ns.inode(*ino).is_ok_and(|inode| inode.nlink == 0));
+        let is_orphan = |ino: &Ino| cx.state.ns.inode(*ino).is_ok_and(|inode| inode.nlink == 0);
+        self.reclaim.open_orphans.retain(|ino, _| is_orphan(ino));
         self.end_avoidable_waits(cx);
         self.reclaim_for_repair(cx);
         let is_short = |(total, free): (u64, u64)| free < total / SHORT_PARTS;
@@ -125,20 +124,18 @@ impl Gc {
                 continue;
             }
             let gone = self.deleted.get(&chunk);
-            let left =
-                tombstone.servers.iter().filter(|server| !gone.is_some_and(|gone| gone.contains(server)));
-            let mut any = false;
             // If a removed server returns, its inventory reports the replica.
-            for server in left.filter(|server| !cx.cluster.is_unlisted(cx.state, **server, cx.now.mono)) {
-                any = true;
-                if !is_due(server) {
-                    continue;
-                }
-                let order = DeleteChunk { chunk, up_to: None, tombstone: index, surplus: is_discarded };
-                orders.entry(*server).or_default().push(order);
-            }
-            if !any {
+            let is_left = |server: &ServerNum| {
+                !gone.is_some_and(|gone| gone.contains(server))
+                    && !cx.cluster.is_unlisted(cx.state, *server, cx.now.mono)
+            };
+            let mut left = tombstone.servers.iter().copied().filter(is_left).peekable();
+            if left.peek().is_none() {
                 done.push(chunk);
+            }
+            for server in left.filter(is_due) {
+                let order = DeleteChunk { chunk, up_to: None, tombstone: index, surplus: is_discarded };
+                orders.entry(server).or_default().push(order);
             }
         }
         done
@@ -191,8 +188,7 @@ impl Gc {
             if let Some(meta) = cx.state.chunks.get(*chunk)
                 && stale.is_some_and(|stale| stale.why == StaleReason::LeftBehind)
             {
-                let bytes = cx.state.chunk_bytes(&meta);
-                self.rate_limit.deleted(bytes);
+                self.rate_limit.deleted(cx.state.chunk_bytes(&meta));
             }
             if cx.state.tombstones.get(*chunk).is_some_and(|tombstone| !tombstone.done) {
                 self.deleted.entry(*chunk).or_default().insert(server);
@@ -226,19 +222,14 @@ impl ReplicaView<'_> {
         let holds = meta.layout.is_held_by(server) || meta.learners.contains(&server);
         // This server may be a learner whose record is proposed but not applied.
         let holds = holds || self.replication.backfills.is_running(chunk);
+        let members = meta.layout.replicas().iter().enumerate();
+        let serving = members.filter(|&(at, member)| self.serves(chunk, meta, at, member));
 
         !holds
             && meta.is_active()
             && !meta.open
             && self.faults(chunk, meta).is_none()
-            && meta
-                .layout
-                .replicas()
-                .iter()
-                .enumerate()
-                .filter(|&(at, member)| self.serves(chunk, meta, at, member))
-                .count()
-                >= self.state.goal_of(meta)
+            && serving.count() >= self.state.goal_of(meta)
     }
 }
 
@@ -247,7 +238,8 @@ impl Replication {
     fn order_stale(&mut self, cx: &Context<'_>, round: &mut Round, raising: &BTreeSet<ChunkId>) {
         let Round { checkpoint, short, expedited, orders, wants_checkpoint } = round;
         let (now, from) = (cx.now.mono, self.gc.stale_cursor);
-        let (all, chunk_size) = (cx.cluster.census().amount(), u64::from(cx.state.ns.chunk_size().bytes()));
+        let (all, chunk_size) =
+            (cx.cluster.census().counts().all, u64::from(cx.state.ns.chunk_size().bytes()));
         let in_flight = self.gc.limited_in_flight();
         let mut allowance = self.gc.rate_limit.allowance(now, all, chunk_size, in_flight);
         let (mut last, mut examined) = (from, 0);
@@ -292,9 +284,7 @@ impl Replication {
                         continue;
                     }
                     // The stale replica belongs to a configuration before the current one, or is from an abandoned build.
-                    let before =
-                        dfs_proto::ids::ConfigNum(meta.config.0.saturating_sub(u32::from(!is_coded)));
-                    Some((meta.version, before))
+                    Some((meta.version, ConfigNum(meta.config.0.saturating_sub(u32::from(!is_coded)))))
                 }
             };
             let order = DeleteChunk { chunk: *chunk, up_to, tombstone: index, surplus: surplus || is_coded };
@@ -334,8 +324,7 @@ impl Core {
     fn send_orders(&mut self, orders: BTreeMap<ServerNum, Vec<DeleteChunk>>) {
         let (term, checkpoint) = (self.term(), self.majority_checkpoint());
         for (server, mut chunks) in orders {
-            let up = self.cluster.servers().is_up(server, self.now.mono);
-            if !up || self.replication.gc.busy.contains_key(&server) {
+            if !self.is_up(server) || self.replication.gc.busy.contains_key(&server) {
                 continue;
             }
             chunks.truncate(COMMAND_BATCH);

@@ -75,9 +75,8 @@ impl Gc {
         let demand = &mut self.trash;
         demand.bytes = left;
         if is_exhausted && !std::mem::take(&mut demand.is_outdated) {
-            demand
-                .exhausted
-                .extend(std::mem::take(&mut demand.bytes).into_keys().map(|server| (server, mark)));
+            let servers = std::mem::take(&mut demand.bytes).into_keys();
+            demand.exhausted.extend(servers.map(|server| (server, mark)));
         }
     }
 

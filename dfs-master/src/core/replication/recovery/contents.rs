@@ -152,9 +152,8 @@ impl Recovery {
         contents.waits = contents.waits.saturating_sub(usize::from(!matches!(kind, CallKind::Hash { .. })));
         match (kind, result, &mut contents.repair) {
             (CallKind::Hash { process, .. }, result, _) => {
-                if let Some((_, hashing)) =
-                    contents.hashes.get_mut(&process.server).filter(|(asked, _)| *asked == process)
-                {
+                let entry = contents.hashes.get_mut(&process.server);
+                if let Some((_, hashing)) = entry.filter(|(asked, _)| *asked == process) {
                     *hashing = match result {
                         Ok(BlocksReply::Hashes(blocks)) => Hashing::Done(Hashes::new(blocks)),
                         Ok(_) | Err(_) => Hashing::Failed,
@@ -247,9 +246,8 @@ impl Core {
                     vote.disputes.iter().flat_map(|dispute| dispute.blocks.iter()).collect();
                 contents.saving = Some(Saving { vote, saved: Vec::new() });
                 if self.may_log_conflict(id.chunk, meta) {
-                    self.call_each(id, &voters, &BlocksAction::Save(blocks), |voter| {
-                        CallKind::Save(voter.server)
-                    });
+                    let kind = |voter: Process| CallKind::Save(voter.server);
+                    self.call_each(id, &voters, &BlocksAction::Save(blocks), kind);
                 }
             }
             Step::Repair(repair) => {
@@ -262,11 +260,8 @@ impl Core {
     fn request_hashes(&mut self, id: ConflictId, process: Process, bytes: u64) {
         if self.replication.recovery.begin_hashing(id, process, bytes) {
             let request = self.replicas().blocks_request(id, BlocksAction::Hash);
-            self.call_for_blocks(
-                process.server,
-                &request,
-                BlocksCall { recovery: id, kind: CallKind::Hash { process, bytes } },
-            );
+            let call = BlocksCall { recovery: id, kind: CallKind::Hash { process, bytes } };
+            self.call_for_blocks(process.server, &request, call);
         }
     }
 

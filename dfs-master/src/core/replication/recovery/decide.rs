@@ -26,9 +26,7 @@ impl Recovery {
         settle: Settle,
         result: Result<Reconciled, Status>,
     ) -> bool {
-        let Some(Phase::Reconciling { fencing, base }) = self.jobs.get(&chunk) else {
-            return false;
-        };
+        let Some(Phase::Reconciling { fencing, base }) = self.jobs.get(&chunk) else { return false };
         if fencing.version != version || *base != process {
             return false;
         }
@@ -52,9 +50,7 @@ impl Recovery {
                 }
             }
             // The next fence fetches the replica's current state.
-            (Ok(_) | Err(_), _) => {
-                fencing.replies.remove(&server);
-            }
+            (Ok(_) | Err(_), _) => _ = fencing.replies.remove(&server),
         }
         self.jobs.insert(chunk, Phase::Fencing(fencing));
         true
@@ -93,8 +89,7 @@ impl Core {
             return self.replication.recovery.remove_chunk(chunk);
         };
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
-        let (verdict, version) =
-            (self.replicas().verdict(chunk, &meta, fencing, self.generation()), fencing.version);
+        let (verdict, version) = (self.replicas().verdict(chunk, &meta, fencing), fencing.version);
         if !matches!(verdict, Verdict::Park | Verdict::AwaitVotes) {
             self.replication.recovery.parked.remove(chunk);
         }
@@ -110,39 +105,31 @@ impl Core {
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
             Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),
             Verdict::Contents(step) => self.begin_content_step(ConflictId { chunk, version }, &meta, step),
-            Verdict::Activate(plan) => {
-                let members: Vec<ServerNum> = plan.members.iter().map(|process| process.server).collect();
-                assert_eq!(
-                    plan.version, version,
-                    "I7: {chunk} is activated at a version that was not fenced"
-                );
-                // Once logged, a wrong plan would stop every master. Applying skips an outdated one.
-                if meta.state == ChunkState::Recovering(version) {
-                    let were_members = members.iter().all(|server| meta.layout.replicas().contains(*server));
-                    assert!(
-                        were_members && !members.is_empty(),
-                        "I14: {chunk} gets {members:?} out of {meta:?}"
-                    );
-                }
-                self.replication.maintenance.note_maintenance_exclusions(&self.state, chunk, &members);
-                let activation = Activation {
-                    chunk,
-                    version: plan.version,
-                    config: ConfigNum(meta.config.0 + 1),
-                    members,
-                    lossy: plan.lossy,
-                };
-                if plan.repaired.is_empty() {
-                    self.replication.recovery.decided.insert(chunk, activation);
-                } else if !self.propose_own(Command::Comparison(ComparisonCommand::Repair(
-                    activation,
-                    plan.repaired.clone(),
-                ))) {
-                    return;
-                }
-                self.replication.recovery.jobs.insert(chunk, Phase::Activating(plan));
+            Verdict::Activate(plan) => self.propose_activation(chunk, &meta, version, plan),
+        }
+    }
+
+    /// Logs the plan of a recovery that has fenced `version`. Without repaired blocks, it joins the next batch.
+    fn propose_activation(&mut self, chunk: ChunkId, meta: &ChunkMeta, version: ChunkVersion, plan: Plan) {
+        let members: Vec<ServerNum> = plan.members.iter().map(|process| process.server).collect();
+        assert_eq!(plan.version, version, "I7: {chunk} is activated at a version that was not fenced");
+        // Once logged, a wrong plan would stop every master. Applying skips an outdated one.
+        if meta.state == ChunkState::Recovering(version) {
+            let were_members = members.iter().all(|server| meta.layout.replicas().contains(*server));
+            assert!(were_members && !members.is_empty(), "I14: {chunk} gets {members:?} out of {meta:?}");
+        }
+        self.replication.await_returns(&self.state, chunk, &members);
+        let config = ConfigNum(meta.config.0 + 1);
+        let activation = Activation { chunk, version, config, members, lossy: plan.lossy };
+        if plan.repaired.is_empty() {
+            self.replication.recovery.decided.insert(chunk, activation);
+        } else {
+            let repair = ComparisonCommand::Repair(activation, plan.repaired.clone());
+            if !self.propose_own(Command::Comparison(repair)) {
+                return;
             }
         }
+        self.replication.recovery.jobs.insert(chunk, Phase::Activating(plan));
     }
 
     fn reconcile(&mut self, chunk: ChunkId, process: Process, settle: Settle) {
@@ -209,34 +196,24 @@ impl Core {
     }
 
     fn notify_activated(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta, plan: &Plan) {
-        let of = |server| plan.members.iter().find(|process| process.server == server).copied();
-        self.replication
-            .confirmed
-            .set_all(chunk, meta.layout.replicas(), |server| of(server).map(|process| process.incarnation));
+        let incarnation = |server| Some(plan.members.iter().find(|it| it.server == server)?.incarnation);
+        self.replication.confirmed.set_all(chunk, meta.layout.replicas(), incarnation);
         let mut config = self.replicas().active_config(chunk, meta, plan.ops.clone(), plan.seq);
         // Name the processes that replied, even if one has exited since.
-        config.members = plan
-            .members
-            .iter()
-            .map(|process| Member { server: process.server, boot: process.boot })
-            .collect();
+        config.members = plan.members.iter().map(|it| Member { server: it.server, boot: it.boot }).collect();
         for process in &plan.members {
-            let same =
-                self.cluster.servers().get(process.server).and_then(|live| live.boot) == Some(process.boot);
-            if same {
+            if self.cluster.servers().get(process.server).and_then(|live| live.boot) == Some(process.boot) {
                 self.cluster.queue_event(process.server, index, ServerEvent::Active(config.clone()));
             }
         }
-        let (version, config) = (meta.version, meta.config);
-        let now = self.now.mono;
         for server in &plan.left {
             if self.cluster.servers().get(*server).is_none_or(|live| live.conn.is_none()) {
                 // A disconnected server is notified after its next inventory. One that was only paused may never send
                 // another.
                 continue;
             }
-            self.cluster.queue_event(*server, index, ServerEvent::NotMember { chunk, version, config });
-            self.replication.gc.stale_of_size(*server, (chunk, self.state.replica_bytes(meta)), index, now);
+            self.retire_replica(index, chunk, meta, *server);
+            self.replication.gc.set_stale_size(*server, chunk, self.state.replica_bytes(meta));
         }
     }
 }

@@ -95,10 +95,14 @@ impl<'a> Candidates<'a> {
         std::iter::once(&self.base).chain(&self.others)
     }
 
+    fn select(&self, is_selected: impl Fn(&Candidate<'a>) -> bool) -> Vec<Process> {
+        self.all().filter(|it| is_selected(it)).map(|it| it.process).collect()
+    }
+
     fn has_same_writes(&self, other: &Candidate<'_>) -> bool {
         let (base, state) = (self.base.state, other.state);
-        self.base.state.proof.is_exact
-            && other.state.proof.is_exact
+        base.proof.is_exact
+            && state.proof.is_exact
             && (base.version, base.applied) == (state.version, state.applied)
     }
 
@@ -176,10 +180,7 @@ impl<'a> Candidates<'a> {
     /// Returns the replicas that get the winning blocks of a conflict: the members, and those that the repair would make equal.
     pub(super) fn to_repair(&self) -> Vec<Process> {
         let members = self.members();
-        self.all()
-            .filter(|it| members.contains(&it.process) || self.has_equal_blocks(it))
-            .map(|it| it.process)
-            .collect()
+        self.select(|it| members.contains(&it.process) || self.has_equal_blocks(it))
     }
 
     /// Returns whether the hashes show that all these members are equal.
@@ -197,34 +198,22 @@ impl<'a> Candidates<'a> {
             let is_open = self.may_be_equal(other) && !self.is_proven(other);
             let needs_both =
                 (is_suspect && self.is_peer(other)) || (is_open && (is_suspect || self.differs(other)));
-            wanted.extend(
-                [base, other]
-                    .into_iter()
-                    .filter(|it| needs_both || (is_open && it.content().is_none()))
-                    .map(|it| it.process),
-            );
+            let is_wanted = |it: &&Candidate<'_>| needs_both || (is_open && it.content().is_none());
+            wanted.extend([base, other].into_iter().filter(is_wanted).map(|it| it.process));
         }
-        self.all()
-            .filter(|it| it.hashes.is_none() && wanted.contains(&it.process))
-            .map(|it| it.process)
-            .collect()
+        self.select(|it| it.hashes.is_none() && wanted.contains(&it.process))
     }
 
     /// Votes on each block in which the peers differ. Returns `None` if there is no such block, or if a peer was not hashed.
     ///
     /// A version needs more than half of the votes. A corrupt block has no vote, and an altered replica has one only among its like.
     pub(super) fn vote(&self) -> Option<Vote> {
-        let peers: Vec<_> = self
-            .all()
-            .filter(|it| self.is_peer(it))
-            .map(|it| Some((it, it.hashes?)))
-            .collect::<Option<_>>()?;
+        let peers = self.all().filter(|it| self.is_peer(it));
+        let peers: Vec<_> = peers.map(|it| Some((it, it.hashes?))).collect::<Option<_>>()?;
         let (mut by_winners, mut losers) = (BTreeMap::<Vec<ServerNum>, BlockSet>::new(), BTreeSet::new());
         for block in compared_blocks(peers.iter().map(|(_, hashes)| *hashes), &self.disputed) {
-            let versions = peers
-                .iter()
-                .map(|(peer, hashes)| (*peer, hashes.of(block)))
-                .filter(|(_, hash)| *hash != BlockHash::UNKNOWN);
+            let versions = peers.iter().map(|(peer, hashes)| (*peer, hashes.of(block)));
+            let versions = versions.filter(|(_, hash)| *hash != BlockHash::UNKNOWN);
             if versions.clone().is_sorted_by(|left, right| left.1 == right.1) {
                 continue;
             }

@@ -40,16 +40,10 @@ impl ReplicaView<'_> {
         match (live.liveness(self.now.mono), live.boot) {
             (Liveness::Up, Some(boot)) if confirmed => MemberState::Serving(boot),
             (Liveness::Up, _) => {
-                let settled = self.state.servers.get(server).is_some_and(|server| server.reconciled);
-                let trusted = ever || !meta.open || (settled && !live.boot_is_new);
-                if trusted
-                    && live.inventory == Inventory::Awaited
-                    && !self.replication.reports.is_reported(server, chunk)
-                {
-                    MemberState::Waiting
-                } else {
-                    MemberState::Unconfirmed
-                }
+                let trusted = !meta.open || self.held_continuously(chunk, at, server);
+                let may_be_listed = live.inventory == Inventory::Awaited
+                    && !self.replication.reports.is_reported(server, chunk);
+                if trusted && may_be_listed { MemberState::Waiting } else { MemberState::Unconfirmed }
             }
             (Liveness::Unresponsive, _) if live.boot_is_new && !ever => MemberState::Gone,
             (Liveness::Unresponsive, _) => MemberState::Waiting,
@@ -69,20 +63,12 @@ impl ReplicaView<'_> {
 
     /// Returns whether all members other than `except` serve.
     pub(crate) fn all_serve(&self, chunk: ChunkId, meta: &ChunkMeta, except: Option<ServerNum>) -> bool {
-        meta.layout
-            .replicas()
-            .iter()
-            .enumerate()
-            .all(|(at, server)| except == Some(server) || self.serves(chunk, meta, at, server))
+        let mut members = meta.layout.replicas().iter().enumerate();
+        members.all(|(at, server)| except == Some(server) || self.serves(chunk, meta, at, server))
     }
 
     /// Returns whether the member is certain not to serve an older version of the chunk, even without its reply.
-    pub(in crate::core::replication) fn is_fenced(
-        &self,
-        chunk: ChunkId,
-        at: usize,
-        server: ServerNum,
-    ) -> bool {
+    pub(crate) fn is_fenced(&self, chunk: ChunkId, at: usize, server: ServerNum) -> bool {
         let Some(live) = self.cluster.servers().get(server) else { return false };
         let confirmed = self.replication.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
         live.lease.is_over(self.now.mono) || (live.boot_is_new && !confirmed) || planted!(ExcludeUnfenced)
@@ -105,12 +91,7 @@ impl ReplicaView<'_> {
 
     /// Returns whether this leader or a previous one confirmed the server's current process as the member at position
     /// `at`.
-    pub(in crate::core::replication) fn held_continuously(
-        &self,
-        chunk: ChunkId,
-        at: usize,
-        server: ServerNum,
-    ) -> bool {
+    pub(crate) fn held_continuously(&self, chunk: ChunkId, at: usize, server: ServerNum) -> bool {
         let Some(live) = self.cluster.servers().get(server) else { return false };
         let settled = self.state.servers.get(server).is_some_and(|server| server.reconciled);
         let confirmed = self.replication.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
@@ -129,8 +110,7 @@ impl ReplicaView<'_> {
 
     /// Returns whether a recovery can complete: the chunk is not coded, some member is reachable, and all unreachable ones are fenced.
     pub(super) fn can_recover(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let reachable =
-            |server: ServerNum| self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
+        let reachable = |server| self.is_reachable(server);
         let mut members = meta.layout.replicas().iter().enumerate();
         !meta.is_coded()
             && meta.layout.is_readable_from(reachable)
@@ -138,13 +118,7 @@ impl ReplicaView<'_> {
     }
 
     /// Returns whether the member at position `at` serves.
-    pub(in crate::core::replication) fn serves(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        at: usize,
-        server: ServerNum,
-    ) -> bool {
+    pub(crate) fn serves(&self, chunk: ChunkId, meta: &ChunkMeta, at: usize, server: ServerNum) -> bool {
         matches!(self.member_state(chunk, meta, at, server), MemberState::Serving(_))
     }
 }

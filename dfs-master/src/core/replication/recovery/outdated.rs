@@ -6,7 +6,7 @@
 //!
 //! A replica that lacks its chunk's logged finalization needs no such record, because every fence shows that again.
 
-use dfs_proto::control::{FenceAnswer, ReplicaClass, ReplicaState, ServerEvent};
+use dfs_proto::control::{FenceAnswer, ReplicaClass, ReplicaState};
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 
 use super::Phase;
@@ -34,12 +34,7 @@ impl ReplicaView<'_> {
     }
 
     /// Returns whether a replica lacks data with which the chunk was finalized, because its disk has lost writes.
-    pub(in crate::core::replication) fn is_reverted(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        state: &ReplicaState,
-    ) -> bool {
+    pub(crate) fn is_reverted(&self, chunk: ChunkId, meta: &ChunkMeta, state: &ReplicaState) -> bool {
         // A conflict's repair changes blocks under a fence. So does an operator who accepts a loss, or a replica as it is.
         let is_overridden = self.replication.recovery.zeroing.contains(&chunk) || meta.lossy > meta.version;
         if is_overridden || !meta.synced || self.state.comparison.is_disputed(chunk) {
@@ -89,9 +84,7 @@ impl Core {
             "a replica comes from an older disk image; waiting for the chunk's other replicas; see `dfs damaged`"
         );
         self.replication.confirmed.leave(chunk, meta.layout.replicas(), at);
-        let (version, config) = (meta.version, meta.config);
-        self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
-        self.replication.gc.stale(server, chunk, index, self.now.mono);
+        self.retire_replica(index, chunk, &meta, server);
         self.recover_anyway(chunk, &meta);
     }
 }

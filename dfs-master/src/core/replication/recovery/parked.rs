@@ -89,12 +89,7 @@ impl ReplicaView<'_> {
     }
 
     /// Returns the fault that a shelved recovery has found in the member at position `at`.
-    pub(in crate::core::replication) fn shelved_fault(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        at: usize,
-    ) -> Option<ReplicaFault> {
+    pub(crate) fn shelved_fault(&self, chunk: ChunkId, meta: &ChunkMeta, at: usize) -> Option<ReplicaFault> {
         let Shelved { missing, failed, .. } = self.shelved(chunk, meta)?;
         let faults = [(missing, ReplicaFault::Missing), (failed, ReplicaFault::Failed)];
         faults.into_iter().find(|(bits, _)| bits >> at & 1 == 1).map(|(_, fault)| fault)
@@ -110,13 +105,9 @@ impl Replication {
             return;
         }
         let with_fault = |fault: ReplicaFault| {
+            let has_it = |at, server| self.view(cx).fault(chunk, meta, at, server).as_ref() == Some(&fault);
             let members = meta.layout.replicas().iter().enumerate();
-            members
-                .filter(|(at, server)| {
-                    self.view(cx).fault(chunk, meta, *at, *server).as_ref() == Some(&fault)
-                })
-                .map(|(at, _)| 1 << at)
-                .sum()
+            members.filter(|(at, server)| has_it(*at, *server)).map(|(at, _)| 1 << at).sum()
         };
         let (missing, failed) = (with_fault(ReplicaFault::Missing), with_fault(ReplicaFault::Failed));
         let shelved = Shelved { stamp: cx.members_stamp(meta), missing, failed };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::{FenceAnswer, ReplicaClass, ReplicaState, Settle};
-use dfs_proto::ids::{ChunkId, ChunkVersion, Generation, OpenNum, Seq, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, OpenNum, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
@@ -30,12 +30,15 @@ const EXPIRED_LEASE_WAIT_MS: u64 = 200;
 /// after other servers crash, and an excluded member needs a backfill.
 const STALLED_WAIT_MS: u64 = 30_000;
 
+/// A process that has a file of the chunk, and its report of that replica.
+type Holder<'a> = (Process, &'a ReplicaState);
+
 /// The members' replies, classified.
 #[derive(Debug, Default)]
 struct Tally<'a> {
-    holders: Vec<(Process, &'a ReplicaState)>,
+    holders: Vec<Holder<'a>>,
     /// Holders from an older disk image, beside a current one. They cannot be the base.
-    older: Vec<(Process, &'a ReplicaState)>,
+    older: Vec<Holder<'a>>,
     /// All holders may lack synced data.
     outdated: bool,
     missing: Vec<Process>,
@@ -56,6 +59,7 @@ struct Tally<'a> {
 
 /// The next step of a recovery.
 pub(super) enum Verdict {
+    /// Replies are outstanding, or an absent member is awaited.
     Wait,
     /// No member has a usable file. The wait lasts until a server returns or an operator decides.
     Park,
@@ -63,31 +67,28 @@ pub(super) enum Verdict {
     AwaitVotes,
     /// Fence again with a higher version.
     Restart,
-    Reconcile {
-        base: Process,
-        settle: Settle,
-    },
+    /// Have the base sync its replica, and treat its bad blocks as `settle` says.
+    Reconcile { base: Process, settle: Settle },
     /// Continuing with this member would permanently lose data that an offline member may have.
     Dismiss(ServerNum),
+    /// Hash, save or repair blocks.
     Contents(Step),
+    /// Log the next configuration.
     Activate(Plan),
 }
 
 /// Computes [`Plan::left`].
 fn left_behind(meta: &ChunkMeta, members: &[Process], tally: &Tally<'_>) -> Vec<ServerNum> {
     let is_in = |of: &[Process], server| of.iter().any(|process| process.server == server);
-    meta.layout
-        .replicas()
-        .iter()
-        .filter(|server| !is_in(members, *server) && !is_in(&tally.missing, *server))
-        .collect()
+    let is_left = |server: &ServerNum| !is_in(members, *server) && !is_in(&tally.missing, *server);
+    meta.layout.replicas().iter().filter(is_left).collect()
 }
 
 impl Context<'_> {
     /// Returns whether records that a restored log lacks may have finalized the chunk, and then moved or encoded it. A chunk
     /// that this log knows to be empty is past its first write epoch, or has a recorded loss.
-    fn may_have_moved(&self, chunk: ChunkId, meta: &ChunkMeta, generation: Generation) -> bool {
-        chunk.generation() < generation
+    fn may_have_moved(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        chunk.generation() < self.generation()
             && (meta.open_num, meta.lossy) == (OpenNum(1), ChunkVersion(0))
             && self.state.may_hold_bytes(chunk, meta)
     }
@@ -130,26 +131,18 @@ impl ReplicaView<'_> {
                 }
                 Some((_, FenceAnswer::Refused(status))) => tally.refused.push(*status),
                 None => {
-                    let reachable =
-                        self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
-                    let is_lease_over = self
-                        .cluster
-                        .servers()
-                        .get(server)
-                        .is_none_or(|live| live.lease.is_over(self.now.mono));
+                    let (servers, now) = (self.cluster.servers(), self.now.mono);
+                    let reachable = self.is_reachable(server);
+                    let is_lease_over = servers.get(server).is_none_or(|live| live.lease.is_over(now));
                     let wait_ms = if is_lease_over { EXPIRED_LEASE_WAIT_MS } else { REPLY_WAIT_MS };
-                    let waited_ms = self.now.mono.ms_since(fencing.since);
+                    let waited_ms = now.ms_since(fencing.since);
                     tally.pending |= reachable && waited_ms < wait_ms;
                     tally.verifying |= reachable
                         && !is_lease_over
                         && waited_ms < VERIFY_WAIT_MS
                         && !self.held_continuously(chunk, at, server);
                     tally.absent += 1;
-                    let may_return = !self.cluster.servers().is_absent_for(
-                        server,
-                        self.config.lossy_wait_ms,
-                        self.now.mono,
-                    );
+                    let may_return = !servers.is_absent_for(server, self.config.lossy_wait_ms, now);
                     tally.may_return |= may_return;
                     tally.pending |=
                         may_return && waited_ms < self.config.lossy_wait_ms && self.needs_votes(chunk, meta);
@@ -180,16 +173,13 @@ impl ReplicaView<'_> {
 
     /// Sets the holders from an older disk image apart if a current replica exists, even a torn one.
     fn separate_outdated(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &mut Tally<'_>) {
-        if tally.holders.iter().any(|(_, state)| !self.is_reverted(chunk, meta, state)) {
+        let holders = &mut tally.holders;
+        if holders.iter().any(|(_, state)| !self.is_reverted(chunk, meta, state)) {
             // An altered replica has applied the same writes. It stays, so that the vote repairs its blocks and keeps the evidence.
-            tally
-                .holders
-                .retain(|(_, state)| state.proof.is_altered || !self.is_reverted(chunk, meta, state));
+            holders.retain(|(_, state)| state.proof.is_altered || !self.is_reverted(chunk, meta, state));
         }
-        let (older, current): (Vec<_>, Vec<_>) = tally
-            .holders
-            .iter()
-            .partition(|(process, state)| self.is_outdated(chunk, meta, process.server, state));
+        let (older, current): (Vec<_>, Vec<_>) =
+            holders.iter().partition(|(process, state)| self.is_outdated(chunk, meta, process.server, state));
         tally.outdated = current.is_empty();
         if !tally.outdated {
             (tally.holders, tally.older) = (current, older);
@@ -211,14 +201,9 @@ impl ReplicaView<'_> {
     }
 
     /// Returns the holders that may become members.
-    fn holders<'a>(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        tally: &Tally<'a>,
-    ) -> Vec<(Process, &'a ReplicaState)> {
-        let among = |to_exclude: &BTreeSet<ServerNum>| -> Vec<(Process, &'a ReplicaState)> {
-            let stays = |(process, _): &&(Process, &ReplicaState)| {
+    fn holders<'a>(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &Tally<'a>) -> Vec<Holder<'a>> {
+        let among = |to_exclude: &BTreeSet<ServerNum>| -> Vec<Holder<'a>> {
+            let stays = |(process, _): &&Holder<'_>| {
                 !to_exclude.contains(&process.server)
                     && self.state.comparison.unsaved(chunk).all(|server| server != process.server)
             };
@@ -238,15 +223,9 @@ impl ReplicaView<'_> {
         }
     }
 
-    pub(super) fn verdict(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        fencing: &Fencing,
-        generation: Generation,
-    ) -> Verdict {
+    pub(super) fn verdict(&self, chunk: ChunkId, meta: &ChunkMeta, fencing: &Fencing) -> Verdict {
         let tally = self.tally(chunk, meta, fencing);
-        let is_intact = |(_, state): &(Process, &ReplicaState)| state.class == ReplicaClass::Intact;
+        let is_intact = |(_, state): &Holder<'_>| state.class == ReplicaClass::Intact;
         if fencing.contents.is_busy()
             || tally.blocked
             || tally.pending
@@ -256,7 +235,7 @@ impl ReplicaView<'_> {
         }
         let to_exclude = self.replication.recovery.to_exclude(chunk);
         if tally.holders.is_empty() {
-            return self.verdict_without_file(chunk, meta, fencing, &tally, &to_exclude, generation);
+            return self.verdict_without_file(chunk, meta, fencing, &tally, &to_exclude);
         }
         if tally.outdated && meta.synced && (tally.absent > 0 || !tally.refused.is_empty()) {
             return Verdict::Dismiss(tally.holders[0].0.server);
@@ -322,12 +301,7 @@ impl ReplicaView<'_> {
             members.extend(tally.missing.iter().filter(|process| !to_exclude.contains(&process.server)));
         }
         self.put_drained_last(chunk, meta, &mut members);
-        while let Some(surplus) = self.replication.intents.next_to_shed(
-            self,
-            chunk,
-            meta,
-            members.iter().map(|process| process.server),
-        ) {
+        while let Some(surplus) = self.next_to_shed(chunk, meta, &members) {
             members.retain(|process| process.server != surplus);
         }
         // Other holders of this data are being excluded. Sync first, so that one power cut cannot destroy the last
@@ -351,6 +325,15 @@ impl ReplicaView<'_> {
         })
     }
 
+    /// Returns the least useful of the identical `members`, if the chunk is being shed and they exceed its goal.
+    fn next_to_shed(&self, chunk: ChunkId, meta: &ChunkMeta, members: &[Process]) -> Option<ServerNum> {
+        let has_surplus = self.replication.intents.is_shed(chunk) && members.len() > self.state.goal_of(meta);
+        if !has_surplus || self.state.is_uncompared(chunk, meta) {
+            return None;
+        }
+        self.least_useful(chunk, meta, &members.iter().map(|process| process.server).collect::<Vec<_>>())
+    }
+
     /// Removes the members whose replicas should move, if the others meet the goal. Otherwise sorts them last, so that
     /// they do not become the primary.
     fn put_drained_last(&self, chunk: ChunkId, meta: &ChunkMeta, members: &mut Vec<Process>) {
@@ -364,7 +347,7 @@ impl ReplicaView<'_> {
         } else {
             members.sort_by_key(drained);
         }
-        self.put_maintained_last(chunk, members, |process| process.server);
+        self.put_maintained_last(chunk, members);
     }
 
     fn is_written(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
@@ -382,9 +365,7 @@ impl ReplicaView<'_> {
     /// Returns whether a recovery that finds no file ends once the members that are not removed reply.
     pub(in crate::core::replication) fn will_restart_empty(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let lacks_one = meta.layout.replicas().iter().any(|server| self.state.servers.is_removed(server));
-        !(meta.synced
-            || (lacks_one && self.is_written(chunk, meta))
-            || self.may_have_moved(chunk, meta, self.generation()))
+        !(meta.synced || (lacks_one && self.is_written(chunk, meta)) || self.may_have_moved(chunk, meta))
     }
 
     /// Decides a recovery in which no member that replied has a file.
@@ -395,7 +376,6 @@ impl ReplicaView<'_> {
         fencing: &Fencing,
         tally: &Tally<'_>,
         to_exclude: &BTreeSet<ServerNum>,
-        generation: Generation,
     ) -> Verdict {
         let mut members: Vec<Process> =
             tally.missing.iter().filter(|process| !to_exclude.contains(&process.server)).copied().collect();
@@ -411,7 +391,7 @@ impl ReplicaView<'_> {
         // cache, but wait for an offline member that may still have them.
         let may_be_elsewhere = (self.is_written(chunk, meta) && tally.absent > 0)
             || (tally.may_return && !tally.untouched && !self.is_finalized_empty(meta));
-        if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta, generation) {
+        if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta) {
             log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
             return Verdict::Park;
         }
@@ -421,12 +401,8 @@ impl ReplicaView<'_> {
             left: left_behind(meta, &members, tally),
             members,
             has_file: false,
-            ops: Vec::new(),
-            seq: Seq(0),
             lossy: !self.has_nothing_to_lose(chunk, meta, tally),
-            repaired: Vec::new(),
-            is_compared: false,
-            is_contested: false,
+            ..Plan::default()
         })
     }
 }
