@@ -40,6 +40,7 @@ pub use recover::{Options, RecoverError, Recovered, TornTail, recover, recover_a
 pub use sync::{SegmentOffset, SyncHandle, Synced};
 pub use writer::{LogWriter, Prune};
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 
 use dfs_disk::{Disk, DiskFile, Open};
@@ -110,6 +111,22 @@ pub fn complete<D: Disk>(
     identity.store(disk)
 }
 
+/// Lists the files in `dir` whose names are 16 hex digits and `suffix`. Returns the number and the length of each.
+fn numbered_files<D: Disk>(disk: &D, dir: &str, suffix: &str) -> io::Result<BTreeMap<u64, u64>> {
+    let parse =
+        |name: &str| u64::from_str_radix(name.strip_suffix(suffix).filter(|hex| hex.len() == 16)?, 16).ok();
+    let files = disk.list(dir)?.into_iter().filter(|entry| !entry.is_dir);
+    Ok(files.filter_map(|entry| Some((parse(&entry.name)?, entry.len))).collect())
+}
+
+/// Creates a file, in place of one that an interrupted attempt may have left.
+fn create_file<D: Disk>(disk: &D, path: &str) -> io::Result<D::File> {
+    if disk.exists(path)? {
+        disk.remove(path)?;
+    }
+    disk.open(path, Open::New)
+}
+
 fn first_segment<D: Disk>(
     disk: &D,
     identity: &Identity,
@@ -117,10 +134,6 @@ fn first_segment<D: Disk>(
     before: EntryId,
 ) -> io::Result<()> {
     let first = RecordNum(1);
-    let path = segment::path(first);
-    if disk.exists(&path)? {
-        disk.remove(&path)?;
-    }
     let header = segment::Header { cluster: identity.cluster, first, before, durable: RecordNum::default() };
     let mut head = header.encode().to_vec();
     let seed = segment::seed(identity.cluster, first);
@@ -129,7 +142,7 @@ fn first_segment<D: Disk>(
     // A zeroed allocation takes no memory until it is written.
     let mut bytes = vec![0; usize::try_from(config.segment_bytes).unwrap_or(usize::MAX)];
     bytes[..head.len()].copy_from_slice(&head);
-    let file = disk.open(&path, Open::New)?;
+    let file = create_file(disk, &segment::path(first))?;
     file.write_at(&[IoSlice::new(&bytes)], 0)?;
     file.sync_data()?;
     disk.sync_dir(DIR)

@@ -23,8 +23,7 @@ pub(crate) mod waiting;
 
 use std::collections::BTreeMap;
 
-use dfs_proto::control::Register;
-use dfs_proto::ids::{Generation, LogIndex, RequestId, ServerNum, SessionId, Term};
+use dfs_proto::ids::{Generation, LogIndex, RequestId, SessionId, Term};
 use dfs_proto::units::{MasterMs, Micros};
 
 use self::audit::AuditQueue;
@@ -182,29 +181,9 @@ impl Engine {
         &self.replies
     }
 
-    /// Records that a server tried to register, if the master is on hold.
-    pub(crate) fn note_registration_attempt(&mut self, server: ServerNum, now: Micros) {
-        self.hold.note_attempt(server, now);
-    }
-
-    /// Records that a server was refused because it has seen a newer log.
-    pub(crate) fn note_server_ahead(&mut self, server: &Register, why: String) {
-        self.hold.ahead(server, why);
-    }
-
-    /// Records that a server no longer waits for the hold to end.
-    pub(crate) fn end_registration_attempts(&mut self, server: ServerNum) {
-        self.hold.note_heartbeat(server);
-    }
-
     /// Handles an applied `ReserveIds` record.
     pub(crate) fn ids_reserved(&mut self, index: LogIndex, below: u64) {
         self.ids.reserved(index, below);
-    }
-
-    /// Handles an applied `LogEvents` record.
-    pub(crate) fn events_logged(&mut self, count: usize) {
-        self.events.applied(count);
     }
 }
 

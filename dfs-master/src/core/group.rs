@@ -32,7 +32,7 @@ use crate::core::engine::request::Caller;
 use crate::core::raft::RaftMessage;
 
 /// This member's knowledge of the group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Group {
     election: Election,
     peers: Peers,
@@ -77,24 +77,8 @@ struct TermState {
 
 impl Group {
     pub(super) fn new(config: &CoreConfig, now: Micros) -> Group {
-        Group {
-            election: Election::new(config.seed, config.leader_lease_ms, config.election_timeout_ms, now),
-            peers: Peers::default(),
-            leader: None,
-            leader_known: now,
-            leader_changes: 0,
-            echo_due: None,
-            fetching: None,
-            trouble: None,
-            resigned: false,
-            credential: None,
-            reached: None,
-            last_tick: now,
-            resumed: None,
-            failed_term: Term(0),
-            published: Published::default(),
-            term: TermState::default(),
-        }
+        let election = Election::new(config.seed, config.leader_lease_ms, config.election_timeout_ms, now);
+        Group { election, leader_known: now, last_tick: now, ..Group::default() }
     }
 
     pub(super) fn note_credential(&mut self, id: PrincipalId) {

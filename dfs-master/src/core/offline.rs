@@ -32,12 +32,9 @@ impl Replayed {
     pub(crate) fn from_checkpoint(recovered: &mut Recovered) -> Result<Replayed, StartError> {
         let (mut state, last, terms) = match recovered.checkpoint.take() {
             Some(checkpoint) => {
+                let last = EntryId { index: checkpoint.index, term: checkpoint.term };
                 let terms = checkpoint.image.terms().to_vec();
-                (
-                    checkpoint.image.into_state(),
-                    EntryId { index: checkpoint.index, term: checkpoint.term },
-                    terms,
-                )
+                (checkpoint.image.into_state(), last, terms)
             }
             None => (State::empty(), EntryId::default(), Vec::new()),
         };

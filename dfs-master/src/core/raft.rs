@@ -34,7 +34,7 @@ pub use start::RaftStart;
 
 use dfs_proto::ids::LogIndex;
 
-use crate::wal::entry::{ConfState, EntryId, HardState, LogEntry, NodeId};
+use crate::wal::entry::{HardState, LogEntry, NodeId};
 
 /// A batch to persist, in this order: hard state, checkpoint, entries. The entries may replace a tail of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,17 +44,10 @@ pub struct ReadyOut {
     pub hard_state: Option<HardState>,
     /// A checkpoint that replaces the state. The driver has it on disk, and must load it before it reports the batch as
     /// persisted.
-    pub install: Option<Install>,
+    pub install: Option<CheckpointOffer>,
     pub entries: Vec<LogEntry>,
     /// The term or vote changed, or there are entries. A node with peers must sync before it reports the batch.
     pub must_sync: bool,
-}
-
-/// A checkpoint that replaces all entries up to its own.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Install {
-    pub id: EntryId,
-    pub conf: ConfState,
 }
 
 /// Why a proposal was rejected. Nothing was appended.

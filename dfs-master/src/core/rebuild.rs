@@ -23,10 +23,11 @@ use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerId, Se
 use dfs_proto::listing::{ListedDisk, ListedReplica, ListedUnfit};
 use dfs_proto::units::{ChunkSize, Timespec};
 
-use super::state::State;
+use super::state::{Cluster, State};
+use crate::core::config::CoreConfig;
 use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::chunks::MEMBERS_MAX;
-use crate::wal::entry::EntryId;
+use crate::wal::entry::{ConfState, EntryId};
 
 pub use report::{Remark, RemarkKind, Report};
 
@@ -94,13 +95,9 @@ pub struct Rebuilt {
 /// The cluster-wide parameters of the rebuilt state.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
-    cluster: ClusterId,
-    generation: Generation,
-    chunk_size: ChunkSize,
-    goal: u8,
+    /// Its `ids_below` is above the counter of every chunk seen.
+    cluster: Cluster,
     at: EntryId,
-    /// Above the counter of every chunk seen.
-    ids_below: u64,
     now: Timespec,
 }
 
@@ -112,31 +109,28 @@ pub fn rebuild(disks: &[Disk], options: Options, now: Timespec) -> Result<Rebuil
     check_disks(disks)?;
     let servers = number_servers(disks)?;
     let mut remarks = Remarks::default();
-    for disk in disks {
-        remarks.unfit(disk);
-    }
     let mut chunks: BTreeMap<ChunkId, Vec<FoundReplica<'_>>> = BTreeMap::new();
     for disk in disks {
+        remarks.unfit(disk);
         let server = servers[&disk.disk.server];
         for replica in &disk.replicas {
             let held = FoundReplica { server, disk: &disk.disk.path, replica };
             chunks.entry(replica.chunk).or_default().push(held);
         }
     }
-    let frame = frame(disks, &chunks, options, now)?;
+    let mut frame = frame(disks, &chunks, options, now)?;
     let fragments =
         chunks.extract_if(.., |_, held| held.iter().any(|held| stripes::identity(held).is_some()));
     let fragments: Vec<FoundReplica<'_>> = fragments.flat_map(|(_, held)| held).collect();
     let mut chosen = choose::all(&chunks, &mut remarks);
     stripes::assemble(&fragments, &chunks, &mut chosen, &mut remarks);
-    let goal = options.goal.unwrap_or_else(|| usual_members(&chosen));
-    let frame = Frame { goal, ..frame };
-    let files = files::gather(chosen, frame.chunk_size, &mut remarks);
+    frame.cluster.goal = options.goal.unwrap_or_else(|| usual_members(&chosen));
+    let files = files::gather(chosen, frame.cluster.chunk_size, &mut remarks);
     let names = names::assign_paths(&files, &mut remarks);
     let state = state::build(&frame, &files, &names, &servers, disks)?;
     state.check().map_err(RebuildError::Inconsistent)?;
     let report = report(&frame, disks, &servers, &files, &state, remarks);
-    let checkpoint = state::checkpoint(frame.cluster, state);
+    let checkpoint = StateCheckpoint::new(state, ConfState::of(&[CoreConfig::new(frame.cluster.id).node]));
     Ok(Rebuilt { at: frame.at, checkpoint, report })
 }
 
@@ -182,35 +176,19 @@ fn frame(
     let generation = Generation(newest.0.checked_add(1).ok_or(RebuildError::Generation(newest))?);
     let term = disks.iter().map(|disk| disk.disk.max_term.0).max().unwrap_or_default();
     let index = disks.iter().map(|disk| disk.disk.max_index.0).max().unwrap_or_default();
-    Ok(Frame {
-        cluster: disks[0].disk.cluster,
-        generation,
-        chunk_size: chunk_size(chunks, options)?,
-        goal: 0,
-        at: EntryId { index: LogIndex(index + 1), term: Term(term + 1) },
-        ids_below: chunks.keys().map(|chunk| chunk.counter() + 1).max().unwrap_or_default(),
-        now,
-    })
+    let ids_below = chunks.keys().map(|chunk| chunk.counter() + 1).max().unwrap_or_default();
+    let chunk_size = options.chunk_size.map_or_else(|| recorded_chunk_size(chunks), Ok)?;
+    let cluster = Cluster { id: disks[0].disk.cluster, generation, chunk_size, goal: 0, ids_below };
+    Ok(Frame { cluster, at: EntryId { index: LogIndex(index + 1), term: Term(term + 1) }, now })
 }
 
-fn chunk_size(
-    chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'_>>>,
-    options: Options,
-) -> Result<ChunkSize, RebuildError> {
-    if let Some(given) = options.chunk_size {
-        return Ok(given);
+fn recorded_chunk_size(chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'_>>>) -> Result<ChunkSize, RebuildError> {
+    let mut sizes = chunks.values().flatten().filter_map(|held| Some(held.replica.file.as_ref()?.chunk_size));
+    let first = sizes.next().ok_or(RebuildError::NoChunkSize)?;
+    match sizes.find(|size| *size != first) {
+        Some(other) => Err(RebuildError::ChunkSizes(first.bytes(), other.bytes())),
+        None => Ok(first),
     }
-    let named = chunks.values().flatten().filter_map(|held| held.replica.file.as_ref());
-    let mut found: Option<ChunkSize> = None;
-    for size in named.map(|file| file.chunk_size) {
-        match found {
-            Some(other) if other != size => {
-                return Err(RebuildError::ChunkSizes(other.bytes(), size.bytes()));
-            }
-            Some(_) | None => found = Some(size),
-        }
-    }
-    found.ok_or(RebuildError::NoChunkSize)
 }
 
 /// Returns the most common number of members, and the higher one in a tie. Ignores files with an explicit goal unless
@@ -227,17 +205,10 @@ fn usual_members(chosen: &choose::Chosen<'_>) -> u8 {
     }
     let most = counts.into_iter().max_by_key(|(members, count)| (*count, *members));
     // If all chunks are coded, new ones should survive as many failures as they do, up to the usual two.
-    let parity = chosen
-        .chunks
-        .iter()
-        .filter_map(|chunk| chunk.stripe.as_ref())
-        .map(|stripe| stripe.shape.code.parity)
-        .min();
-    u8::try_from(
-        most.map_or(usize::from(parity.unwrap_or(0).min(2)) + 1, |(members, _)| members)
-            .clamp(1, MEMBERS_MAX),
-    )
-    .unwrap_or(1)
+    let stripes = chosen.chunks.iter().filter_map(|chunk| chunk.stripe.as_ref());
+    let parity = stripes.map(|stripe| stripe.shape.code.parity).min().unwrap_or(0);
+    let members = most.map_or(usize::from(parity.min(2)) + 1, |(members, _)| members);
+    u8::try_from(members.clamp(1, MEMBERS_MAX)).unwrap_or(1)
 }
 
 fn report(
@@ -249,10 +220,10 @@ fn report(
     remarks: Remarks,
 ) -> Report {
     Report {
-        cluster: frame.cluster,
-        generation: frame.generation,
-        chunk_size: frame.chunk_size,
-        goal: frame.goal,
+        cluster: frame.cluster.id,
+        generation: frame.cluster.generation,
+        chunk_size: frame.cluster.chunk_size,
+        goal: frame.cluster.goal,
         servers: servers.len() as u64,
         disks: disks.len() as u64,
         replicas: disks.iter().map(|disk| disk.replicas.len() as u64).sum(),

@@ -75,7 +75,7 @@ pub struct Cluster {
 }
 
 /// The state at one log index.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct State {
     /// `None` before the first record.
     pub cluster: Option<Cluster>,
@@ -120,32 +120,7 @@ impl State {
     /// Returns the state before the first record.
     #[must_use]
     pub fn empty() -> State {
-        State {
-            cluster: None,
-            ns: namespace(ChunkSize::DEFAULT, Timespec::default()),
-            chunks: Chunks::default(),
-            tombstones: Tombstones::default(),
-            sessions: Sessions::default(),
-            servers: Registry::default(),
-            group: Group::default(),
-            claims: Claims::default(),
-            dir_grants: DirGrants::default(),
-            storage: Storage::default(),
-            comparison: Comparison::default(),
-            durability: Durability::default(),
-            users: users::Users::default(),
-            keeps_content_epochs: false,
-            content_salt: 0,
-            security: Arc::default(),
-            session_owners: Arc::default(),
-            truncations: Arc::default(),
-            policy: Thresholds::default(),
-            hot_chunks: Arc::default(),
-            events: Arc::default(),
-            accepted_losses: Arc::default(),
-            applied: LogIndex(0),
-            running_hash: RunningHash::default(),
-        }
+        State::default()
     }
 
     /// Returns the cluster's goal, which applies to files without their own.
@@ -217,6 +192,13 @@ impl State {
 /// Returns the minimum number of members with which a chunk of this goal accepts writes.
 pub(super) fn min_write_for(goal: usize) -> usize {
     if goal >= 3 { 2 } else { 1 }
+}
+
+impl Default for Namespace {
+    /// Returns the namespace before the first record.
+    fn default() -> Namespace {
+        namespace(ChunkSize::DEFAULT, Timespec::default())
+    }
 }
 
 /// Creates a namespace whose root directory belongs to root and has mode 0755.

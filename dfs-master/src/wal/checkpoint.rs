@@ -9,6 +9,7 @@
 mod download;
 mod format;
 mod reader;
+mod temp_file;
 mod writer;
 
 pub use download::Download;
@@ -20,9 +21,11 @@ use std::io;
 
 use dfs_disk::Disk;
 use dfs_proto::ids::{ClusterId, Generation, LogIndex};
+use serde::{Deserialize, Serialize};
 
 use super::entry::{ConfState, EntryId};
 use super::identity::Identity;
+use super::numbered_files;
 
 /// The directory of the checkpoint files.
 pub const DIR: &str = "snapshot";
@@ -32,14 +35,14 @@ pub const BLOCK_MAX: usize = 64 << 20;
 /// The number of good checkpoints to retain.
 const KEPT: usize = 2;
 
-/// Describes the state that a checkpoint contains.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// Describes the state that a checkpoint contains. The header stores this type, so any change of its fields needs a new format.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CheckpointMeta {
+    pub generation: Generation,
     /// The last entry that the state includes.
     pub id: EntryId,
     /// The group's members after that entry.
     pub conf: ConfState,
-    pub generation: Generation,
     /// The tables in the checkpoint, each with its encoding version.
     pub sections: Vec<Section>,
 }
@@ -57,6 +60,11 @@ pub enum CheckpointError {
     Newer { path: String, format: u32 },
 }
 
+/// Returns a function that adds the path to an I/O error.
+pub(super) fn io_at(path: &str) -> impl Fn(io::Error) -> CheckpointError + Copy {
+    move |source| CheckpointError::Io { path: path.to_owned(), source }
+}
+
 /// The checkpoints of one directory.
 #[derive(Clone, Debug)]
 pub struct CheckpointStore<D> {
@@ -68,16 +76,12 @@ pub struct CheckpointStore<D> {
 /// Returns the path of the checkpoint at `index`.
 #[must_use]
 pub fn path(index: LogIndex) -> String {
-    format!("{DIR}/{:016x}.snap", index.0)
+    format!("{DIR}/{:016x}{SUFFIX}", index.0)
 }
 
+pub(super) const SUFFIX: &str = ".snap";
 /// The suffix of an unfinished checkpoint file. Startup removes such files.
 pub(super) const TEMP: &str = ".tmp";
-
-pub(super) fn parse_name(name: &str) -> Option<LogIndex> {
-    let hex = name.strip_suffix(".snap").filter(|hex| hex.len() == 16)?;
-    u64::from_str_radix(hex, 16).ok().map(LogIndex)
-}
 
 impl<D: Disk> CheckpointStore<D> {
     /// Returns the store for the cluster's checkpoints on `disk`.
@@ -90,10 +94,7 @@ impl<D: Disk> CheckpointStore<D> {
     /// # Errors
     /// If a disk operation fails.
     pub fn list(&self) -> io::Result<Vec<LogIndex>> {
-        let mut found: Vec<LogIndex> =
-            self.disk.list(DIR)?.iter().filter(|e| !e.is_dir).filter_map(|e| parse_name(&e.name)).collect();
-        found.sort_unstable();
-        Ok(found)
+        Ok(numbered_files(&self.disk, DIR, SUFFIX)?.into_keys().map(LogIndex).collect())
     }
 
     /// Checks that the disk has space for another checkpoint as large as the newest, plus `log_reserve` bytes of log. Call
@@ -105,9 +106,8 @@ impl<D: Disk> CheckpointStore<D> {
     /// # Errors
     /// `StorageFull` with advice for the operator, or an I/O error.
     pub fn check_free_space(&self, log_reserve: u64) -> Result<(), CheckpointError> {
-        let io = |source| CheckpointError::Io { path: DIR.to_owned(), source };
-        let checkpoints = self.disk.list(DIR).map_err(io)?.into_iter().filter(|entry| !entry.is_dir);
-        let newest = checkpoints.filter_map(|entry| Some((parse_name(&entry.name)?, entry.len))).max();
+        let io = io_at(DIR);
+        let newest = numbered_files(&self.disk, DIR, SUFFIX).map_err(io)?.pop_last();
         let need = newest.map_or(0, |(_, len)| len + log_reserve.min(len));
         let free = self.disk.space().map_err(io)?.free;
         if free >= need {
@@ -142,7 +142,7 @@ impl<D: Disk> CheckpointStore<D> {
     /// # Errors
     /// As [`CheckpointReader::next_block`].
     pub fn open(&self, index: LogIndex) -> Result<CheckpointReader<D>, CheckpointError> {
-        CheckpointReader::open(&self.disk, self.cluster, path(index), Some(index))
+        CheckpointReader::open(&self.disk, self.cluster, path(index), index)
     }
 
     /// Checks only the header and the footer, which shows that the checkpoint belongs to this cluster and is not
@@ -174,18 +174,14 @@ impl<D: Disk> CheckpointStore<D> {
     /// # Errors
     /// If a disk operation fails.
     pub fn prune(&self, verified: LogIndex) -> Result<Option<LogIndex>, CheckpointError> {
-        let io = |path: &str| {
-            let path = path.to_owned();
-            move |source| CheckpointError::Io { path, source }
-        };
-        let all = self.list().map_err(io(DIR))?;
+        let all = self.list().map_err(io_at(DIR))?;
         let good = |index: &&LogIndex| **index == verified || self.verify(**index).is_ok();
         let Some(older) = all.iter().rev().filter(good).nth(KEPT - 1).copied() else { return Ok(None) };
         for index in all.into_iter().filter(|index| *index < older) {
             let path = path(index);
-            self.disk.remove(&path).map_err(io(&path))?;
+            self.disk.remove(&path).map_err(io_at(&path))?;
         }
-        self.disk.sync_dir(DIR).map_err(io(DIR))?;
+        self.disk.sync_dir(DIR).map_err(io_at(DIR))?;
         Ok(Some(older))
     }
 }

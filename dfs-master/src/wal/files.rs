@@ -3,7 +3,6 @@
 //! On a running master, segments are read only as far as the writer reports them durable. A copy therefore never
 //! contains a record that the master could still lose.
 
-use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 
 use bytes::Bytes;
@@ -12,12 +11,12 @@ use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::control::{LOG_FILES_MAX, LOG_READ_MAX, LOG_TAIL, ListedSegment, ListedSnapshot, LogFile};
 use dfs_proto::ids::LogIndex;
 
-use super::checkpoint::{CheckpointError, CheckpointStore};
+use super::checkpoint::{CheckpointError, CheckpointStore, io_at};
 use super::entry::RecordNum;
 use super::identity::Identity;
 use super::recover::{Damage, Options, RecoverError, Recovered, recover_as};
 use super::sync::SegmentOffset;
-use super::{DIR, checkpoint, segment};
+use super::{DIR, checkpoint, numbered_files, segment};
 
 /// The files that may be copied.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,33 +52,20 @@ pub fn list<D: Disk>(
     end: SegmentOffset,
     verified: LogIndex,
 ) -> io::Result<Files> {
-    let entries = disk.list(DIR)?;
-    let lens: BTreeMap<RecordNum, u64> = entries
-        .iter()
-        .filter(|entry| !entry.is_dir)
-        .filter_map(|entry| Some((segment::parse_name(&entry.name)?, entry.len)))
-        .collect();
+    let lens = numbered_files(disk, DIR, segment::SUFFIX)?;
     let listed = |first: &RecordNum| {
-        let len = if *first == end.segment { end.end } else { *lens.get(first)? };
+        let len = if *first == end.segment { end.end } else { *lens.get(&first.0)? };
         Some(ListedSegment { first: first.0, len })
     };
     // Skips segments that a concurrent prune has removed. Those are the oldest, so no gap results.
     let segments: Vec<ListedSegment> = segments.iter().filter_map(listed).collect();
-    let checkpoints: Vec<ListedSnapshot> = disk
-        .list(checkpoint::DIR)?
-        .iter()
-        .filter(|entry| !entry.is_dir)
-        .filter_map(|entry| {
-            Some(ListedSnapshot { index: checkpoint::parse_name(&entry.name)?, len: entry.len })
-        })
-        .filter(|checkpoint| checkpoint.index <= verified)
-        .collect();
+    let listed = |(index, len): (&u64, &u64)| ListedSnapshot { index: LogIndex(*index), len: *len };
+    let all = numbered_files(disk, checkpoint::DIR, checkpoint::SUFFIX)?;
+    let checkpoints: Vec<ListedSnapshot> = all.range(..=verified.0).map(listed).collect();
     // A mirror would take an empty list for a log that was rolled back, and start again.
     if checkpoints.is_empty() && verified.0 > 0 {
-        return Err(io::Error::new(
-            io::ErrorKind::Interrupted,
-            "newer checkpoints have replaced the listed ones",
-        ));
+        let why = "newer checkpoints have replaced the listed ones";
+        return Err(io::Error::new(io::ErrorKind::Interrupted, why));
     }
     if segments.len().max(checkpoints.len()) > LOG_FILES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "too many files to list"));
@@ -130,24 +116,20 @@ pub fn read<D: Disk>(
 /// # Errors
 /// If a disk operation fails.
 pub fn restore_files<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Result<(), CheckpointError> {
-    let io = |path: &str| {
-        let path = path.to_owned();
-        move |source| CheckpointError::Io { path, source }
-    };
-    for first in segment::list(from).map_err(io(DIR))? {
+    for first in segment::list(from).map_err(io_at(DIR))? {
         let path = segment::path(first);
-        copy_file(from, to, &path).map_err(io(&path))?;
+        copy_file(from, to, &path).map_err(io_at(&path))?;
     }
     let store = CheckpointStore::new(from.clone(), identity);
-    for index in store.list().map_err(io(checkpoint::DIR))? {
+    for index in store.list().map_err(io_at(checkpoint::DIR))? {
         // Skip a corrupt checkpoint. Recovery uses the other one and the log after it.
         if store.verify(index).is_ok() {
             let path = checkpoint::path(index);
-            copy_file(from, to, &path).map_err(io(&path))?;
+            copy_file(from, to, &path).map_err(io_at(&path))?;
         }
     }
-    to.sync_dir(DIR).map_err(io(DIR))?;
-    to.sync_dir(checkpoint::DIR).map_err(io(checkpoint::DIR))
+    to.sync_dir(DIR).map_err(io_at(DIR))?;
+    to.sync_dir(checkpoint::DIR).map_err(io_at(checkpoint::DIR))
 }
 
 /// Recovers the log in a mirror's files, and drops the piece that the mirror was writing when its disk stopped.

@@ -14,7 +14,7 @@ const FORMAT: u32 = 1;
 const LEN_MAX: usize = 64 << 10;
 
 /// The file's contents.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
     format: u32,
     pub id: NodeId,
@@ -44,15 +44,7 @@ impl Member {
     /// Returns the master that created the cluster.
     #[must_use]
     pub fn first() -> Member {
-        Member {
-            format: FORMAT,
-            id: NodeId(1),
-            group: 0,
-            name: None,
-            address: None,
-            peers: Vec::new(),
-            retired: None,
-        }
+        Member { format: FORMAT, id: NodeId(1), ..Member::default() }
     }
 
     /// Returns a master that has joined.

@@ -75,11 +75,9 @@ impl LogState {
         if index > expected {
             return Err(OrderViolation::Gap { found: index, expected });
         }
-        if replaces && index <= self.hard.commit.max(self.installed) {
-            return Err(OrderViolation::Committed {
-                found: index,
-                commit: self.hard.commit.max(self.installed),
-            });
+        let commit = self.hard.commit.max(self.installed);
+        if replaces && index <= commit {
+            return Err(OrderViolation::Committed { found: index, commit });
         }
         if replaces && self.appended_in >= self.hard.term {
             return Err(OrderViolation::Repeated(index));

@@ -170,10 +170,7 @@ impl<D: Disk> Replay<'_, D> {
             let io = |offset| move |source| ReplayError::Io { segment, offset, source };
             let cursor = match &mut self.cursor {
                 Some(cursor) => cursor,
-                None => {
-                    let opened = Cursor::open(self.disk, self.cluster, segment).map_err(io(0))?;
-                    self.cursor.insert(opened)
-                }
+                None => self.cursor.insert(Cursor::open(self.disk, self.cluster, segment).map_err(io(0))?),
             };
             let offset = cursor.at;
             let fault = match cursor.step().map_err(io(offset))? {

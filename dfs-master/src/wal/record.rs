@@ -168,10 +168,7 @@ pub fn encode(seed: u32, num: RecordNum, durable: RecordNum, record: &Record, ou
 }
 
 fn checksum(seed: u32, length: u32, rest: &[u8]) -> u32 {
-    let mut first = [0; 8];
-    first[..4].copy_from_slice(&seed.to_le_bytes());
-    first[4..].copy_from_slice(&length.to_le_bytes());
-    crc32c_of_two(&first, rest).0
+    crc32c_of_two([seed, length].map(u32::to_le_bytes).as_flattened(), rest).0
 }
 
 /// Returns the record's encoded length according to `header`, which is not verified yet. Returns `None` if the header
@@ -188,11 +185,8 @@ pub fn claimed_len(header: &[u8]) -> Option<usize> {
 /// Decodes the record at the start of `bytes`, which must hold the entire record or extend to the segment's end.
 #[must_use]
 pub fn decode(seed: u32, bytes: &Bytes) -> Decoded {
-    if bytes.len() < HEADER_LEN {
-        let zeros = bytes.iter().all(|b| *b == 0);
-        return if zeros { Decoded::Nothing } else { Decoded::Bad(Fault::Length) };
-    }
-    if u64_at(bytes, 0) == 0 && bytes[8..HEADER_LEN].iter().all(|b| *b == 0) {
+    // Bytes that are too short for a header, and not zeros, have no claimed length.
+    if bytes.iter().take(HEADER_LEN).all(|byte| *byte == 0) {
         return Decoded::Nothing;
     }
     let Some(size) = claimed_len(bytes).filter(|size| *size <= bytes.len()) else {
@@ -257,14 +251,14 @@ pub(super) fn plausible(header: &[u8], from: RecordNum) -> bool {
         && u64_at(header, 8) >= from.0
 }
 
+pub(super) fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    *bytes[at..].first_chunk().expect("the caller has checked the length")
+}
+
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let mut word = [0; 4];
-    word.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(word)
+    u32::from_le_bytes(array_at(bytes, at))
 }
 
 pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut word = [0; 8];
-    word.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(word)
+    u64::from_le_bytes(array_at(bytes, at))
 }

@@ -15,6 +15,7 @@ use std::ops::Range;
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::LogIndex;
 
+use self::error::io_at;
 use self::scan::{Scan, Stop, Verdict};
 use super::checkpoint::{self, CheckpointError, CheckpointMeta, CheckpointReader, CheckpointStore};
 use super::entry::{EntryId, HardState, Position, RecordNum};
@@ -71,12 +72,9 @@ pub struct Recovered<D: Disk> {
 /// # Errors
 /// See [`RecoverError`]. Each message gives the remedy.
 pub fn recover<D: Disk>(disk: &D, options: Options) -> Result<Recovered<D>, RecoverError> {
-    disk.lock().map_err(|source| {
-        if source.kind() == io::ErrorKind::WouldBlock {
-            RecoverError::InUse
-        } else {
-            RecoverError::Io { what: "cannot lock the directory".to_owned(), source }
-        }
+    disk.lock().map_err(|source| match source.kind() {
+        io::ErrorKind::WouldBlock => RecoverError::InUse,
+        _ => io_at("cannot lock the directory")(source),
     })?;
     let identity = Identity::load(disk)?;
     recover_as(disk, identity, options)
@@ -129,8 +127,7 @@ fn newest_usable<D: Disk>(
     skipped: &mut Vec<(LogIndex, CheckpointError)>,
 ) -> Result<Option<CheckpointMeta>, RecoverError> {
     let store = CheckpointStore::new(disk.clone(), identity);
-    let io = |source| RecoverError::Io { what: "cannot access the checkpoints".to_owned(), source };
-    for index in store.list().map_err(io)?.into_iter().rev() {
+    for index in store.list().map_err(io_at("cannot access the checkpoints"))?.into_iter().rev() {
         if skipped.iter().any(|(bad, _)| *bad == index) {
             continue;
         }
@@ -156,10 +153,6 @@ fn repair<D: Disk>(
     dropped: u64,
     used_to: u64,
 ) -> Result<TornTail, RecoverError> {
-    let io = |what: &str| {
-        let what = what.to_owned();
-        move |source| RecoverError::Io { what, source }
-    };
     let path = scan.path(stop.segment);
     let torn = TornTail {
         segment: path.clone(),
@@ -172,12 +165,12 @@ fn repair<D: Disk>(
     let keep = if stop.offset == 0 { stop.segment } else { stop.segment + 1 };
     for later in scan.drop_from(keep).into_iter().rev() {
         let path = segment::path(later);
-        disk.remove(&path).map_err(io(&path))?;
+        disk.remove(&path).map_err(io_at(&path))?;
     }
     if stop.offset > 0 && used_to > stop.offset {
-        let file = disk.open(&path, Open::Existing).map_err(io(&path))?;
+        let file = disk.open(&path, Open::Existing).map_err(io_at(&path))?;
         let zeros = vec![0; usize::try_from(used_to - stop.offset).unwrap_or(usize::MAX)];
-        file.write_at(&[IoSlice::new(&zeros)], stop.offset).map_err(io(&path))?;
+        file.write_at(&[IoSlice::new(&zeros)], stop.offset).map_err(io_at(&path))?;
     }
     Ok(torn)
 }
@@ -191,7 +184,7 @@ fn make_durable<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverErr
     let mut len = 0;
     for at in 0..scan.infos.len() {
         let path = scan.path(at);
-        let io = |source| RecoverError::Io { what: path.clone(), source };
+        let io = io_at(&path);
         let file = disk.open(&path, Open::Existing).map_err(io)?;
         if let Some(unproven) = scan.unproven(at) {
             rewrite(&file, unproven).map_err(io)?;
@@ -199,7 +192,7 @@ fn make_durable<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverErr
         file.sync_data().map_err(io)?;
         len = file.len().map_err(io)?;
     }
-    disk.sync_dir(DIR).map_err(|source| RecoverError::Io { what: DIR.to_owned(), source })?;
+    disk.sync_dir(DIR).map_err(io_at(DIR))?;
     let at = scan.ends.last().copied().unwrap_or(0);
     Ok((at, len))
 }
@@ -318,7 +311,7 @@ impl<D: Disk> Recovered<D> {
     /// # Errors
     /// As [`LogWriter::append`].
     pub fn into_writer(self, config: LogConfig) -> Result<LogWriter<D>, RecoverError> {
-        let io = |source| RecoverError::Io { what: "cannot access the log".to_owned(), source };
+        let io = io_at("cannot access the log");
         remove_temps(&self.disk).map_err(io)?;
         let (hard, last, base) = (self.hard_state(), self.last().entry, self.base());
         let Recovered { disk, identity, scan, at, len, .. } = self;

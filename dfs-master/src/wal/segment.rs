@@ -5,19 +5,20 @@
 
 use std::io::{self, IoSlice};
 
-use dfs_disk::{Disk, DiskFile, Open};
+use dfs_disk::{Disk, DiskFile};
 use dfs_proto::checksum::{crc32c, crc32c_of_two};
 use dfs_proto::ids::{ClusterId, LogIndex, Term};
 
-use super::DIR;
 use super::entry::{EntryId, RecordNum};
-use super::record::{u32_at, u64_at};
+use super::record::{array_at, u32_at, u64_at};
+use super::{DIR, create_file, numbered_files};
 
 /// The length of the header. The first record follows it.
 pub const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"dfs-log\n";
 const FORMAT: u32 = 1;
+pub(super) const SUFFIX: &str = ".seg";
 /// The suffix of a spare segment file. Recovery removes such files.
 pub(super) const TEMP: &str = ".tmp";
 /// The size of each write of zeros. A write creates page cache folios of its own size, and the cost of appending a
@@ -85,9 +86,7 @@ impl Header {
         if format != FORMAT {
             return Err(BadHeader::Newer(format));
         }
-        let mut id = [0; 16];
-        id.copy_from_slice(&bytes[16..32]);
-        let found = ClusterId(u128::from_le_bytes(id));
+        let found = ClusterId(u128::from_le_bytes(array_at(bytes, 16)));
         if found != cluster {
             return Err(BadHeader::Foreign(found));
         }
@@ -120,21 +119,12 @@ pub fn seed(cluster: ClusterId, first: RecordNum) -> u32 {
 /// Returns the path of the segment whose first record is `first`.
 #[must_use]
 pub fn path(first: RecordNum) -> String {
-    format!("{DIR}/{:016x}.seg", first.0)
-}
-
-/// Parses a segment's file name into its first record number. Returns `None` for other names.
-pub(super) fn parse_name(name: &str) -> Option<RecordNum> {
-    let hex = name.strip_suffix(".seg").filter(|hex| hex.len() == 16)?;
-    u64::from_str_radix(hex, 16).ok().map(RecordNum)
+    format!("{DIR}/{:016x}{SUFFIX}", first.0)
 }
 
 /// Lists the segments, oldest first.
 pub(super) fn list<D: Disk>(disk: &D) -> io::Result<Vec<RecordNum>> {
-    let mut found: Vec<RecordNum> =
-        disk.list(DIR)?.iter().filter(|e| !e.is_dir).filter_map(|e| parse_name(&e.name)).collect();
-    found.sort_unstable();
-    Ok(found)
+    Ok(numbered_files(disk, DIR, SUFFIX)?.into_keys().map(RecordNum).collect())
 }
 
 /// A zero-filled, synced file that becomes a segment by being renamed.
@@ -177,18 +167,10 @@ impl<D: Disk> SparePlan<D> {
     /// If a disk operation fails, often because the disk is full. The log is unaffected, so retry later.
     pub fn run(self) -> io::Result<Spare<D::File>> {
         let SparePlan { disk, path, len } = self;
-        if disk.exists(&path)? {
-            disk.remove(&path)?;
-        }
-        let file = disk.open(&path, Open::New)?;
-        match fill(&file, len) {
-            Ok(()) => Ok(Spare { file, path, len }),
-            Err(error) => {
-                // Free the space. If this fails too, the next restart removes the file.
-                disk.remove(&path).unwrap_or_default();
-                Err(error)
-            }
-        }
+        let file = create_file(&disk, &path)?;
+        // Free the space after a failure. If that fails too, the next restart removes the file.
+        fill(&file, len).inspect_err(|_| disk.remove(&path).unwrap_or_default())?;
+        Ok(Spare { file, path, len })
     }
 }
 

@@ -55,14 +55,6 @@ pub struct SegmentOffset {
     pub end: u64,
 }
 
-impl Synced {
-    /// Returns the position up to which the log is durable.
-    #[must_use]
-    pub fn position(&self) -> Position {
-        self.position
-    }
-}
-
 /// A pending sync of all files that hold the records written so far.
 #[derive(Debug)]
 pub struct SyncHandle<D: Disk> {
@@ -77,12 +69,6 @@ pub struct SyncHandle<D: Disk> {
 }
 
 impl<D: Disk> SyncHandle<D> {
-    /// Returns the position up to which this sync will make the log durable.
-    #[must_use]
-    pub fn position(&self) -> Position {
-        self.position
-    }
-
     /// Runs the sync. Pass the result to [`super::LogWriter::synced`].
     ///
     /// # Errors
@@ -90,15 +76,12 @@ impl<D: Disk> SyncHandle<D> {
     pub fn run(self) -> io::Result<Synced> {
         let _one_at_a_time = self.latch.syncing.lock();
         self.latch.check()?;
-        let result = if planted!(LogNotSynced) { Ok(()) } else { self.sync_all() };
-        match result {
-            // Check again: a concurrent write may have failed, and the sync would not report that.
-            Ok(()) => self
-                .latch
-                .check()
-                .map(|()| Synced { position: self.position, segment_offset: self.segment_offset }),
-            Err(error) => Err(self.latch.fail(error)),
+        if !planted!(LogNotSynced) {
+            self.sync_all().map_err(|error| self.latch.fail(error))?;
         }
+        // Check again: a concurrent write may have failed, and the sync would not report that.
+        self.latch.check()?;
+        Ok(Synced { position: self.position, segment_offset: self.segment_offset })
     }
 
     fn sync_all(&self) -> io::Result<()> {

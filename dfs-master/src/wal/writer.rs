@@ -11,7 +11,7 @@ use std::sync::Arc;
 use dfs_disk::{Disk, DiskFile};
 use dfs_proto::ids::{ClusterId, LogIndex};
 
-use super::entry::{EntryId, HardState, Position, RecordNum};
+use super::entry::{EntryId, Position, RecordNum};
 use super::order::LogState;
 use super::reader::Truncation;
 use super::record::{self, Marker, Record};
@@ -139,18 +139,6 @@ impl<D: Disk> LogWriter<D> {
         self.end - self.at + self.spares.iter().map(|spare| spare.len).sum::<u64>()
     }
 
-    /// Returns the last hard state written.
-    #[must_use]
-    pub fn hard_state(&self) -> HardState {
-        self.log_state.hard
-    }
-
-    /// Returns whether a write or sync has failed. If so, every append and sync fails until a restart.
-    #[must_use]
-    pub fn is_failed(&self) -> bool {
-        self.latch.check().is_err()
-    }
-
     /// Appends the records in one write, unless they span a segment boundary. They survive a process crash once this
     /// returns, and a power loss after the next sync.
     ///
@@ -159,7 +147,7 @@ impl<D: Disk> LogWriter<D> {
     /// - `InvalidInput` if a record is longer than a segment.
     /// - The failure to create a new segment (a full disk). The same batch may be retried.
     ///
-    /// Any other error is permanent; see [`LogWriter::is_failed`].
+    /// Any other error is permanent: every later append and sync fails until a restart.
     ///
     /// # Panics
     /// If the records violate the ordering rules; see [`super::order::OrderViolation`].

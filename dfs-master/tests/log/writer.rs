@@ -79,7 +79,7 @@ fn write_failure_is_permanent() {
     disk.fail(Call::Write, "log/");
     writer.append(&[entry(2, 1)]).unwrap_err();
     disk.heal();
-    assert!(writer.is_failed());
+    assert!(writer.append(&[]).is_err());
     let again = writer.append(&[entry(2, 1)]).unwrap_err();
     assert!(again.to_string().contains("failed earlier"), "{again}");
     begun_before.run().unwrap_err();
@@ -135,7 +135,7 @@ fn append_can_be_retried_after_a_full_disk_at_a_new_segment() {
         }
     };
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
-    assert!(!writer.is_failed() && next > 10);
+    assert!(writer.append(&[]).is_ok() && next > 10);
     disk.set_capacity(1 << 20);
     writer.append(&[entry(next, 1)]).unwrap();
     writer.sync().unwrap();

@@ -9,7 +9,7 @@ use dfs_proto::meta::{Creds, FileKind, InodeFlags, RenameMode, SetTime, Setxattr
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
-use crate::support::{at, by_path, create, fresh, mkdir, root, user};
+use crate::support::{at, by_path, create, fresh, mkdir, root, state_hash, user};
 
 pub(crate) fn blocks(ns: &Namespace) -> Vec<Vec<u8>> {
     let mut blocks = Vec::new();
@@ -18,7 +18,7 @@ pub(crate) fn blocks(ns: &Namespace) -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn load(blocks: &[Vec<u8>]) -> Result<Namespace, LoadError> {
-    let mut reader = NamespaceReader::new();
+    let mut reader = NamespaceReader::default();
     for block in blocks {
         reader.block(block)?;
     }
@@ -175,7 +175,7 @@ fn encoding_matches_version_1() {
     let now = hex(&blocks(&ns));
     let golden = fixture("namespace.v1", &now);
     assert_eq!(golden, now);
-    assert_eq!(load(&unhex(&golden)).unwrap().state_hash(), ns.state_hash());
+    assert_eq!(state_hash(&load(&unhex(&golden)).unwrap()), state_hash(&ns));
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn large_namespace_round_trips_in_many_blocks() {
     assert!(written.len() > 6, "{} blocks", written.len());
     assert!(written.iter().all(|block| block.len() < 200 << 10));
     let loaded = load(&written).unwrap();
-    assert_eq!(loaded.state_hash(), ns.state_hash());
+    assert_eq!(state_hash(&loaded), state_hash(&ns));
     assert_eq!(blocks(&loaded), written);
     assert_eq!(loaded.counts(), ns.counts());
 }
@@ -242,7 +242,7 @@ fn corruption_is_rejected_and_never_panics() {
                     for command in one_of_each() {
                         let _ = ns.apply(&command);
                     }
-                    let _ = ns.state_hash();
+                    let _ = state_hash(&ns);
                 }
             }
             let mut truncated = written.clone();

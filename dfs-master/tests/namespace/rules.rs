@@ -7,7 +7,7 @@ use dfs_proto::meta::{Attr, FileKind, Name, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX, LINK_MAX, Timespec};
 
-use crate::support::{CHUNK, at, attr, by_path, create, fresh, mkdir, root, setattr, user};
+use crate::support::{CHUNK, at, attr, by_path, create, fresh, mkdir, root, setattr, state_hash, user};
 
 const TOP: Ino = Ino::ROOT;
 
@@ -247,9 +247,9 @@ fn renames() {
     assert_eq!((ns.path_of(file).unwrap(), ns.path_of(b).unwrap()), (b"/a/b".to_vec(), b"/f".to_vec()));
     // Renaming between two names of one inode does nothing.
     ns.apply(&link(file, TOP, "hard", root())).unwrap();
-    let before = ns.state_hash();
+    let before = state_hash(&ns);
     ns.apply(&rename((TOP, "hard"), (a, "b"), replace, root())).unwrap();
-    assert_eq!(ns.state_hash(), before);
+    assert_eq!(state_hash(&ns), before);
 }
 
 #[test]
@@ -452,7 +452,7 @@ fn chunks_are_set_cleared_and_freed() {
     };
     assert_eq!(ns.check(&clear(7, 3)), Err(Status::NoChunk));
     ns.apply(&clear(7, 1)).unwrap();
-    assert_eq!(ns.chunk_count(file), Ok(1));
+    assert_eq!(ns.chunks(file, ChunkIndex(0), u64::MAX).map(|chunks| chunks.len()), Ok(1));
     // Orphans keep their chunks until they are freed.
     ns.apply(&unlink(TOP, "f", root())).unwrap();
     ns.apply(&set_chunk(file, 1, 4)).unwrap();

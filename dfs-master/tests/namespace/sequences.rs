@@ -17,7 +17,7 @@ use crate::acl;
 use crate::aim::aim;
 use crate::checkpoint::reloaded;
 use crate::model::Model;
-use crate::support::{CHUNK, at, fresh};
+use crate::support::{CHUNK, at, fresh, state_hash};
 
 /// Generates a number that [`aim`] turns into an inode.
 fn any_ino() -> impl Strategy<Value = Ino> {
@@ -343,10 +343,10 @@ fn step(ns: &mut Namespace, model: &mut Model, command: &NsCommand) {
                 assert_eq!(ns.clone().apply(command), expected, "{command:?}");
             }
         }
-        let before = ns.state_hash();
+        let before = state_hash(ns);
         if result == Err(Status::NeedGroups) {
             assert_eq!(ns.apply(command), Err(Status::NeedGroups));
-            assert_eq!(ns.state_hash(), before, "a refused command changed something");
+            assert_eq!(state_hash(ns), before, "a refused command changed something");
         }
     }
     let checked = ns.check(&known);
@@ -371,7 +371,7 @@ proptest! {
         for command in &commands[..half] {
             step(&mut ns, &mut model, command);
         }
-        let (clone, model_then, hash_then) = (ns.clone(), model.clone(), ns.state_hash());
+        let (clone, model_then, hash_then) = (ns.clone(), model.clone(), state_hash(&ns));
         let mut loaded = reloaded(&ns);
         let mut model_loaded = model.clone();
         for command in &commands[half..] {
@@ -379,8 +379,8 @@ proptest! {
             step(&mut loaded, &mut model_loaded, command);
         }
         assert_same(&clone, &model_then);
-        prop_assert_eq!(clone.state_hash(), hash_then);
-        prop_assert_eq!(loaded.state_hash(), ns.state_hash());
-        prop_assert_eq!(reloaded(&ns).state_hash(), ns.state_hash());
+        prop_assert_eq!(state_hash(&clone), hash_then);
+        prop_assert_eq!(state_hash(&loaded), state_hash(&ns));
+        prop_assert_eq!(state_hash(&reloaded(&ns)), state_hash(&ns));
     }
 }

@@ -91,3 +91,13 @@ pub(crate) fn reloaded(state: &State) -> State {
     image.write(&mut |section, block| reader.block(section, block)).unwrap();
     reader.finish().unwrap().into_state()
 }
+
+/// Returns a hash of the namespace's encoding.
+pub(crate) fn state_hash(ns: &Namespace) -> u128 {
+    let mut hash = xxhash_rust::xxh3::Xxh3::new();
+    ns.write_sections(&mut |block| {
+        hash.update(&(block.len() as u64).to_le_bytes());
+        hash.update(block);
+    });
+    hash.digest128()
+}

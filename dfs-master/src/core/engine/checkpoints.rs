@@ -58,16 +58,13 @@ impl Core {
             true => self.engine.raft.members().clone(),
             false => self.engine.raft.members_at(self.state.applied).clone(),
         };
-        self.engine.log.checkpointing = true;
-        self.engine.log.checkpoint_urgent = false;
-        self.engine.log.checkpoint_members = members.clone();
-        self.engine.log.checkpoint_at = self.now.mono;
-        self.engine.log.checkpoint_wanted = false;
-        self.engine.log.bytes = 0;
-        self.engine.log.records = 0;
-        let terms = self.engine.log.terms_up_to(self.state.applied);
+        let log = &mut self.engine.log;
+        (log.checkpointing, log.checkpoint_wanted, log.checkpoint_urgent) = (true, false, false);
+        (log.checkpoint_members, log.checkpoint_at) = (members.clone(), self.now.mono);
+        (log.bytes, log.records) = (0, 0);
+        let terms = log.terms_up_to(self.state.applied);
         let image = StateCheckpoint::new(self.state.clone(), members).with_terms(terms);
-        let earlier = self.engine.log.held.replace((self.state.applied, self.engine.log.applied_term, image));
+        let earlier = log.held.replace((self.state.applied, log.applied_term, image));
         assert!(earlier.is_none(), "a checkpoint replaces one that waits for the log");
         self.release_checkpoint();
     }

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use dfs_proto::admin::{ClusterEvent, EventList, Events, Severity};
 use dfs_proto::words::printable;
 
+use super::Engine;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::state::audit::Requester;
@@ -29,9 +30,10 @@ pub(crate) struct Recorder {
     queued: VecDeque<ClusterEvent>,
 }
 
-impl Recorder {
-    pub(crate) fn applied(&mut self, count: usize) {
-        self.in_flight.drain(..count.min(self.in_flight.len()));
+impl Engine {
+    /// Handles an applied `LogEvents` record.
+    pub(crate) fn events_logged(&mut self, count: usize) {
+        self.events.in_flight.drain(..count.min(self.events.in_flight.len()));
     }
 }
 
@@ -41,8 +43,9 @@ fn sanitize(text: &str) -> String {
     if text.len() <= TEXT_MAX {
         return text.into_owned();
     }
-    let boundary = |from| (from..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
-    format!("{}...{}", &text[..boundary(TEXT_MAX / 2)], &text[boundary(text.len() - TEXT_MAX / 2)..])
+    let (head, tail) =
+        (text.ceil_char_boundary(TEXT_MAX / 2), text.ceil_char_boundary(text.len() - TEXT_MAX / 2));
+    format!("{}...{}", &text[..head], &text[tail..])
 }
 
 impl Core {

@@ -130,12 +130,10 @@ impl Core {
             NsCommand::Mknod(op) => self.check_memory(op.by.uid),
             NsCommand::CreateUnnamed(op) => self.check_memory(op.by.uid),
             NsCommand::Share(_) => self.check_memory(0),
-            NsCommand::Symlink(op) => self.check_attributes(
-                op.parent,
-                None,
-                &op.by,
-                (op.target.len() as u64).saturating_sub(INODE_BYTES),
-            ),
+            NsCommand::Symlink(op) => {
+                let more = (op.target.len() as u64).saturating_sub(INODE_BYTES);
+                self.check_attributes(op.parent, None, &op.by, more)
+            }
             NsCommand::Link(op) => self.check_attributes(dir_of(op.ino)?, Some(op.ino), &op.by, ROW_BYTES),
             NsCommand::Setxattr(op) => {
                 let old = ns.xattrs_of(op.ino).and_then(|all| all.get(op.name.as_slice()));

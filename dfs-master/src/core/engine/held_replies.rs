@@ -39,12 +39,6 @@ pub(crate) struct HeldReplies {
 }
 
 impl HeldReplies {
-    fn acknowledge_all(&mut self, session: SessionId) -> Vec<Effect> {
-        let range = (session, 0)..=(session, u64::MAX);
-        let calls: Vec<u64> = self.calls.range(range).map(|((_, number), _)| *number).collect();
-        calls.into_iter().flat_map(|number| self.acknowledge(session, number)).collect()
-    }
-
     /// Removes a callback, and returns the replies that waited only for it.
     fn acknowledge(&mut self, session: SessionId, number: u64) -> Vec<Effect> {
         // The acknowledgement is stale if it is repeated or overdue, or if no reply has waited for it.
@@ -105,7 +99,10 @@ impl Engine {
 
     /// Stops waiting for all callbacks of a session that has dropped its cache.
     pub(crate) fn cancel_callbacks(&mut self, session: SessionId) {
-        self.effects.extend(self.replies.acknowledge_all(session));
+        let calls = self.replies.calls.range((session, 0)..=(session, u64::MAX));
+        for number in Vec::from_iter(calls.map(|((_, number), _)| *number)) {
+            self.callback_acknowledged(session, number);
+        }
     }
 
     /// Sends the replies whose time limit has passed. Returns the session and time of sending of each unacknowledged callback.

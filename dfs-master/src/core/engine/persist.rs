@@ -58,17 +58,12 @@ impl Core {
         let keeps_vote = after.term == before.term && (before.vote.is_none() || !voted);
         assert!(after.term > before.term || keeps_vote, "the term or vote of {before:?} becomes {after:?}");
         if let Some((first, last)) = entries.first().zip(entries.last()) {
-            assert_eq!(
-                last.index.0 + 1,
-                first.index.0 + entries.len() as u64,
-                "I25: a gap in batch {number}"
-            );
+            let end = first.index.0 + entries.len() as u64;
+            assert_eq!(last.index.0 + 1, end, "I25: a gap in batch {number}");
             assert!(last.term <= after.term, "I25: entry {} is written before its term", last.index);
         }
-        assert!(
-            engine.log.syncing.back().is_none_or(|sync| sync.number < number),
-            "batch {number} is out of order"
-        );
+        let is_newest = engine.log.syncing.back().is_none_or(|sync| sync.number < number);
+        assert!(is_newest, "batch {number} is out of order");
         // Reporting a write also reports those before it, so none may overtake a sync.
         let must_sync = voted
             || !alone

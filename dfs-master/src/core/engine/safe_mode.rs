@@ -17,6 +17,7 @@ use dfs_proto::request::columns;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::Engine;
 use super::request::Caller;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
@@ -41,8 +42,15 @@ impl Hold {
         self.why.as_deref()
     }
 
-    /// Records a server that was refused because it has seen a newer log.
-    pub(super) fn ahead(&mut self, server: &Register, why: String) {
+    /// Returns when the server last tried to register during a hold.
+    pub(crate) fn last_attempt(&self, server: ServerNum) -> Option<Micros> {
+        self.attempts.get(&server).copied()
+    }
+}
+
+impl Engine {
+    /// Records that a server was refused because it has seen a newer log.
+    pub(crate) fn note_server_ahead(&mut self, server: &Register, why: String) {
         let ahead = ServerAhead {
             name: server.name.clone(),
             why,
@@ -52,26 +60,19 @@ impl Hold {
             max_chunk: server.max_chunk,
             replicas: server.disks.iter().map(|disk| disk.replicas).sum(),
         };
-        self.ahead.insert(server.server, ahead);
+        self.hold.ahead.insert(server.server, ahead);
     }
 
-    pub(super) fn note_attempt(&mut self, server: ServerNum, now: Micros) {
-        if self.is_active() {
-            self.attempts.insert(server, now);
+    /// Records that a server tried to register, if the master is on hold.
+    pub(crate) fn note_registration_attempt(&mut self, server: ServerNum, now: Micros) {
+        if self.hold.is_active() {
+            self.hold.attempts.insert(server, now);
         }
     }
 
-    pub(super) fn note_heartbeat(&mut self, server: ServerNum) {
-        self.attempts.remove(&server);
-    }
-
-    fn newest_generation(&self) -> Option<Generation> {
-        self.ahead.values().map(|server| server.generation).max()
-    }
-
-    /// Returns when the server last tried to register during a hold.
-    pub(crate) fn last_attempt(&self, server: ServerNum) -> Option<Micros> {
-        self.attempts.get(&server).copied()
+    /// Records that a server no longer waits for the hold to end.
+    pub(crate) fn end_registration_attempts(&mut self, server: ServerNum) {
+        self.hold.attempts.remove(&server);
     }
 }
 
@@ -123,26 +124,20 @@ impl Core {
         if !self.engine.hold.is_active() || accepted != self.engine.raft.last() {
             return Err(Status::Invalid);
         }
-        let newest = self.engine.hold.newest_generation().unwrap_or_default().max(self.generation());
+        let newest =
+            self.engine.hold.ahead.values().map(|it| it.generation).fold(self.generation(), Ord::max);
         let generation = Generation(newest.0.checked_add(1).ok_or(Status::TooBig)?);
         let attempts = self.engine.hold.attempts.clone();
         let was = std::mem::replace(&mut self.engine.hold, Hold { attempts, ..Hold::default() });
         // Skip the session IDs first, so that no crash leaves a new generation that reuses the IDs of lost sessions.
-        let passed =
-            self.propose(None, Command::SkipSessions { last: session_base(generation) }, Then::Nothing);
-        match passed
+        let skip = Command::SkipSessions { last: session_base(generation) };
+        let index = self
+            .propose(None, skip, Then::Nothing)
             .and_then(|_| self.propose(None, Command::NewGeneration { generation }, Then::Recovered(caller)))
-        {
-            Ok(index) => {
-                log::warn!(
-                    "metadata loss after record {accepted} was accepted; generation {generation} starts at record {index}"
-                );
-                Ok(())
-            }
-            Err(status) => {
-                self.engine.hold = was;
-                Err(status)
-            }
-        }
+            .inspect_err(|_| self.engine.hold = was)?;
+        log::warn!(
+            "metadata loss after record {accepted} was accepted; generation {generation} starts at record {index}"
+        );
+        Ok(())
     }
 }

@@ -14,7 +14,7 @@ const DOUBLED_MAX_MS: u64 = 12_000;
 /// A peer's penalty must be this much longer to be adopted. Its message may be old, and echoes must not prolong the penalty.
 const ADOPT_ABOVE_MS: u64 = 20_000;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Backoff {
     base_ms: u64,
     until: Micros,

@@ -58,9 +58,11 @@ impl Core {
             return;
         }
         let applied = self.state.applied.0;
-        let mut upto = applied
-            .saturating_sub(self.config.entries_kept)
-            .max(self.engine.raft().index_leaving(BYTES_KEPT).0);
+        // The index up to which to compact, so that at most these entries and bytes remain.
+        let leaving =
+            |entries, bytes| applied.saturating_sub(entries).max(self.engine.raft().index_leaving(bytes).0);
+        let mut upto = leaving(self.config.entries_kept, BYTES_KEPT);
+        let least = leaving(ENTRIES_HELD_MAX, BYTES_HELD_MAX);
         if self.engine.raft().leads() {
             for id in self.master_ids() {
                 if id != self.config.node && self.is_master_up(id) {
@@ -80,8 +82,6 @@ impl Core {
                 self.engine.request_urgent_checkpoint();
             }
         }
-        let least =
-            applied.saturating_sub(ENTRIES_HELD_MAX).max(self.engine.raft().index_leaving(BYTES_HELD_MAX).0);
         self.engine.raft_mut().compact(LogIndex(upto.max(least).min(applied)));
     }
 

@@ -18,7 +18,7 @@ const HEAD_START_MS: u64 = 38;
 /// Timeouts grow by one lease with each failed election, up to this many, so that slow disks can record their votes.
 const BACKOFF_MAX: u64 = 2;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Election {
     seed: u64,
     lease_ms: u64,
@@ -39,18 +39,8 @@ impl Election {
     pub(super) fn new(seed: u64, lease_ms: u64, base_ms: u64, now: Micros) -> Election {
         // The previous process may have supported a lease until just now.
         let supports_until = if planted!(VoteAfterRestart) { now } else { expiry_bound(now, lease_ms) };
-        let mut election = Election {
-            seed,
-            lease_ms,
-            backoff: Backoff::new(base_ms),
-            jitter_ms: 0,
-            draws: 0,
-            failures: 0,
-            supports_until,
-            due: now,
-            heard: None,
-            heard_at: Micros(0),
-        };
+        let backoff = Backoff::new(base_ms);
+        let mut election = Election { seed, lease_ms, backoff, supports_until, ..Election::default() };
         election.redraw();
         election.postpone(now);
         election
@@ -72,9 +62,8 @@ impl Election {
 
     /// Returns how much longer the timeout is than the lease requires.
     pub(super) fn extra_ms(&self, now: Micros) -> u64 {
-        self.backoff
-            .timeout_ms(now)
-            .saturating_sub(expiry_bound(now, self.lease_ms).ms_since(now) + HEAD_START_MS)
+        let required_ms = expiry_bound(now, self.lease_ms).ms_since(now) + HEAD_START_MS;
+        self.backoff.timeout_ms(now).saturating_sub(required_ms)
     }
 
     /// Returns until when a leader that is heard at `now` is supported. A member with a shorter timeout then gets no vote.

@@ -86,30 +86,20 @@ impl Core {
     }
 
     pub(crate) fn hand_over(&mut self, caller: Caller, request: HandOver) -> Result<(), Status> {
-        let to = match request.to {
-            Some(to) if to == self.config.node => {
-                return self
-                    .order_done(caller, format!("master {} is already the leader", self.master_label(to)));
-            }
-            Some(to) => match self.unfit_to_lead(to) {
-                Some(why) => {
-                    return self.refuse_order(caller, format!("master {} {why}", self.master_label(to)));
-                }
-                None => to,
-            },
-            None => match self.successor() {
-                Some(to) => to,
-                None => {
-                    return self.refuse_order(caller, "no other voter is up and has caught up".to_owned());
-                }
-            },
+        let Some(to) = request.to.or_else(|| self.successor()) else {
+            return self.refuse_order(caller, "no other voter is up and has caught up".to_owned());
         };
-        if self.is_unjoined(to) {
-            let why = format!("master {} has not joined; run `dfs join` on it first", self.master_label(to));
-            return self.refuse_order(caller, why);
+        let label = self.master_label(to);
+        if to == self.config.node {
+            return self.order_done(caller, format!("master {label} is already the leader"));
+        }
+        let unjoined =
+            || self.is_unjoined(to).then(|| "has not joined; run `dfs join` on it first".to_owned());
+        if let Some(why) = self.unfit_to_lead(to).or_else(unjoined) {
+            return self.refuse_order(caller, format!("master {label} {why}"));
         }
         self.begin_transfer(to, "ordered by an operator");
-        self.order_done(caller, format!("handing over to master {}", self.master_label(to)))
+        self.order_done(caller, format!("handing over to master {label}"))
     }
 
     /// Prepares for the end of the process.
@@ -156,11 +146,8 @@ impl Core {
     }
 
     pub(crate) fn note_reached_by(&mut self, conn: ConnId) {
-        if self
-            .engine
-            .link(conn)
-            .is_some_and(|link| matches!(link.peer.role, Role::ChunkServer | Role::Client))
-        {
+        let role = self.engine.link(conn).map(|link| link.peer.role);
+        if let Some(Role::ChunkServer | Role::Client) = role {
             self.group.reached = Some(self.now.mono);
         }
     }
@@ -181,10 +168,8 @@ impl Core {
         let since = *self.group.term.bypassed.get_or_insert(now);
         if now.ms_since(since) >= REDIRECT_MS && silent_ms >= UNREACHED_MS + self.group.election.extra_ms(now)
         {
-            self.begin_transfer(
-                to,
-                "chunk servers and clients reach it, but not this master; check the network",
-            );
+            let why = "chunk servers and clients reach it, but not this master; check the network";
+            self.begin_transfer(to, why);
         }
     }
 

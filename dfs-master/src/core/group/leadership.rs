@@ -83,27 +83,15 @@ impl Core {
     fn leader_tick(&mut self) {
         self.engine.raft_mut().heartbeat();
         // Members that are down lower it only as far as the fullest disk does, so an outage alone never causes ENOSPC.
-        let floor = self
-            .engine
-            .raft()
-            .members()
-            .voters
-            .iter()
-            .map(|id| self.log_reserve_of(*id))
-            .min()
-            .unwrap_or(u64::MAX);
-        self.set_quorum_reserve(
-            majority(self.engine.raft().members(), |id| {
-                if self.is_master_up(id) { self.log_reserve_of(id) } else { 0 }
-            })
-            .max(floor),
-        );
+        let members = self.engine.raft().members();
+        let floor = members.voters.iter().map(|id| self.log_reserve_of(*id)).min().unwrap_or(u64::MAX);
+        let reserve = majority(members, |id| if self.is_master_up(id) { self.log_reserve_of(id) } else { 0 });
+        self.set_quorum_reserve(reserve.max(floor));
         if self.engine.raft().members().is_sole_voter(self.config.node) {
             return;
         }
-        let unsupported_ms = self.now.mono.ms_since(
-            self.supported_at().max(self.group.term.since).max(self.group.resumed.unwrap_or_default()),
-        );
+        let since = self.group.term.since.max(self.group.resumed.unwrap_or_default());
+        let unsupported_ms = self.now.mono.ms_since(self.supported_at().max(since));
         if unsupported_ms > 2 * self.config.leader_lease_ms + self.group.election.extra_ms(self.now.mono) {
             log::warn!("stepping down: no majority of the masters has responded for {unsupported_ms} ms");
             self.engine.raft_mut().step_down();

@@ -22,11 +22,8 @@ impl Core {
             return;
         }
         if envelope.group == 0 || envelope.group != self.group_id() || envelope.to != self.config.node {
-            return log::debug!(
-                "ignoring a message for master {} of group {:x}",
-                envelope.to,
-                envelope.group
-            );
+            let Envelope { to, group, .. } = envelope;
+            return log::debug!("ignoring a message for master {to} of group {group:x}");
         }
         if envelope.removed {
             return self.engine.emit(Effect::Retire { rolled_back: false });
@@ -87,7 +84,7 @@ impl Core {
         }
     }
 
-    pub(super) fn set_trouble(&mut self, trouble: String) {
+    fn set_trouble(&mut self, trouble: String) {
         if self.group.trouble.as_ref() != Some(&trouble) {
             log::error!("{trouble}");
             self.group.trouble = Some(trouble);
@@ -133,9 +130,8 @@ impl Core {
 
     fn send_to_peer(&mut self, to: NodeId, raft: Option<RaftMessage>) {
         let Some(address) = self.master_address(to).map(str::to_owned) else { return };
-        let is_append = raft
-            .as_ref()
-            .is_some_and(|raft| matches!(raft.kind, MessageKind::Append | MessageKind::AppendResponse));
+        let kind = raft.as_ref().map(|raft| raft.kind);
+        let is_append = matches!(kind, Some(MessageKind::Append | MessageKind::AppendResponse));
         let status = (!is_append).then(|| Box::new(self.own_status()));
         self.group.echo_due.take_if(|leader| *leader == to && !is_append);
         let echo = self.group.election.echo(self.term(), to);

@@ -65,11 +65,14 @@ impl Core {
         Ok(())
     }
 
+    /// Returns the newest record version that the log may contain. A single master uses every version that it knows.
+    pub(super) fn logged_version(&self) -> u8 {
+        let group = &self.state.group;
+        if group.is_formed() { group.record_version } else { self.config.record_version }
+    }
+
     fn why_not_to_join(&self, request: &JoinMaster, own_address: &str) -> Option<String> {
-        let (group, address) = (&self.state.group, &request.address);
-        // A single master uses every version that it knows.
-        let logged_version =
-            if group.is_formed() { group.record_version } else { self.config.record_version };
+        let (group, address, logged_version) = (&self.state.group, &request.address, self.logged_version());
         if request.token == 0 || request.name.is_empty() || request.name.len() > TEXT_MAX {
             Some(format!("the name must have 1 to {TEXT_MAX} bytes"))
         } else if group.joined_with(request.token).is_some() {
@@ -108,12 +111,8 @@ impl Core {
             goal: config.goal,
             created: config.created,
         };
-        let joined = group.joined_with(token).map(|id| Joined {
-            id,
-            group: group.id,
-            about,
-            masters: group.addresses(),
-        });
+        let joined = |id| Joined { id, group: group.id, about, masters: group.addresses() };
+        let joined = group.joined_with(token).map(joined);
         let refused =
             joined.is_none().then(|| "another master has just joined with this address or place".to_owned());
         self.reply_at(caller, &JoinReport { refused, joined }, index, self.after_durable(index));
@@ -175,11 +174,8 @@ impl Core {
             voters.saturating_sub(1)
         );
         let has_learner = !self.engine.raft().members().learners.is_empty();
-        let notes = [message]
-            .into_iter()
-            .chain((voters.is_multiple_of(2) && !has_learner).then_some(advice))
-            .collect();
-        let report = OrderReport { refused: None, notes };
+        let advice = (voters.is_multiple_of(2) && !has_learner).then_some(advice);
+        let report = OrderReport { refused: None, notes: [message].into_iter().chain(advice).collect() };
         for (_, caller) in self.group.term.removals.extract_if(.., |(id, _)| *id == node).collect::<Vec<_>>()
         {
             self.reply(caller, &report);

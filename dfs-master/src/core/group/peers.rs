@@ -111,11 +111,8 @@ impl Core {
 
     /// Returns the name and the id, because names need not be unique.
     pub(crate) fn master_label(&self, id: NodeId) -> String {
-        self.state
-            .group
-            .masters
-            .get(&id)
-            .map_or_else(|| id.to_string(), |master| format!("{} ({id})", master.name))
+        let master = self.state.group.masters.get(&id);
+        master.map_or_else(|| id.to_string(), |master| format!("{} ({id})", master.name))
     }
 }
 

@@ -76,11 +76,8 @@ impl Core {
             let (name, address) = (printable(&status.name), &status.address);
             let has_changed = name != master.name || *address != master.address;
             if has_changed && name.len() <= TEXT_MAX && is_dialable(address) {
-                return Some(GroupCommand::Update {
-                    node: *node,
-                    name: name.into_owned(),
-                    address: address.clone(),
-                });
+                let (node, name, address) = (*node, name.into_owned(), address.clone());
+                return Some(GroupCommand::Update { node, name, address });
             }
         }
         // A member that is down may come back with the build that it had before its last report.
@@ -146,11 +143,8 @@ impl Core {
         let wanted = 1 + conf.voters.len() % 2;
         let fit: Vec<NodeId> = conf.learners.iter().copied().filter(is_fit).take(wanted).collect();
         let is_quiet = !masters.values().any(|master| master.leaving);
-        if is_quiet && fit.len() == wanted && conf.voters.len() + wanted <= VOTERS_MAX {
-            fit
-        } else {
-            Vec::new()
-        }
+        let is_enough = fit.len() == wanted && conf.voters.len() + wanted <= VOTERS_MAX;
+        if is_quiet && is_enough { fit } else { Vec::new() }
     }
 
     /// Records events for members that stop or resume responding.
@@ -165,17 +159,11 @@ impl Core {
                 continue;
             }
             if std::mem::replace(&mut self.group.peers.entry(id).reported_down, is_down) != is_down {
-                let label = self.master_label(id);
-                match is_down {
-                    true => self.event(
-                        Severity::Warning,
-                        "master-down",
-                        &format!("master {label} does not respond"),
-                    ),
-                    false => {
-                        self.event(Severity::Info, "master-up", &format!("master {label} responds again"))
-                    }
-                }
+                let (severity, kind, what) = match is_down {
+                    true => (Severity::Warning, "master-down", "does not respond"),
+                    false => (Severity::Info, "master-up", "responds again"),
+                };
+                self.event(severity, kind, &format!("master {} {what}", self.master_label(id)));
             }
         }
     }

@@ -8,6 +8,7 @@ use dfs_proto::status::Status;
 use super::peers::DOWN_MS;
 use super::reconcile::CAUGHT_UP;
 use crate::core::Core;
+use crate::core::engine::log::LogProgress;
 use crate::core::engine::log_space::is_full;
 
 /// The part of the log that chunk servers and backups may copy.
@@ -28,24 +29,16 @@ impl Core {
         if !ids.contains(&self.config.node) {
             ids.push(self.config.node);
         }
-        let is_formed = self.state.group.is_formed();
+        let leader_known = if raft.leader().is_some() { self.now.mono } else { self.group.leader_known };
         GroupReport {
             me: self.config.node,
             term: raft.term(),
             leader: raft.leader(),
             serving: self.is_serving(),
-            leaderless_ms: if raft.leader().is_some() {
-                0
-            } else {
-                self.now.mono.ms_since(self.group.leader_known)
-            },
+            leaderless_ms: self.now.mono.ms_since(leader_known),
             leader_changes: self.group.leader_changes,
             applied: self.state.applied,
-            record_version: if is_formed {
-                self.state.group.record_version
-            } else {
-                self.config.record_version
-            },
+            record_version: self.logged_version(),
             promotion_waits: None,
             masters: ids.into_iter().map(|id| self.master_report(id)).collect(),
             election_timeout_ms: self.group.election.backoff.timeout_ms(self.now.mono),
@@ -137,16 +130,9 @@ impl Core {
         if !is_current && !raft.members().is_sole_voter(self.config.node) {
             return Err(Status::NotLeader);
         }
-        let source = is_formed.then_some(LogSource {
-            id: self.config.node,
-            term: raft.term(),
-            gapless_after: log.gapless_after,
-        });
-        Ok(Copyable {
-            generation: self.generation(),
-            checkpoint: log.checkpoint,
-            durable: log.durable,
-            source,
-        })
+        let LogProgress { checkpoint, durable, gapless_after, .. } = *log;
+        let source =
+            is_formed.then_some(LogSource { id: self.config.node, term: raft.term(), gapless_after });
+        Ok(Copyable { generation: self.generation(), checkpoint, durable, source })
     }
 }

@@ -8,7 +8,7 @@ use protobuf::Message as _;
 use raft::eraftpb as pb;
 
 use super::member::{MemberChange, decode_changes, encode_changes};
-use super::message::{self, CheckpointOffer, MessageKind, RaftMessage};
+use super::message::{CheckpointOffer, MessageKind, RaftMessage};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// Converts an entry for raft-rs. A membership change gets the protobuf body that raft-rs inspects.
@@ -141,19 +141,22 @@ pub(super) fn checkpoint_out(checkpoint: &pb::Snapshot) -> CheckpointOffer {
     }
 }
 
+/// Every kind of message between masters, with its type in raft-rs.
+const KINDS: [(MessageKind, pb::MessageType); 10] = [
+    (MessageKind::Append, pb::MessageType::MsgAppend),
+    (MessageKind::AppendResponse, pb::MessageType::MsgAppendResponse),
+    (MessageKind::RequestVote, pb::MessageType::MsgRequestVote),
+    (MessageKind::RequestVoteResponse, pb::MessageType::MsgRequestVoteResponse),
+    (MessageKind::Checkpoint, pb::MessageType::MsgSnapshot),
+    (MessageKind::Heartbeat, pb::MessageType::MsgHeartbeat),
+    (MessageKind::HeartbeatResponse, pb::MessageType::MsgHeartbeatResponse),
+    (MessageKind::TimeoutNow, pb::MessageType::MsgTimeoutNow),
+    (MessageKind::RequestPreVote, pb::MessageType::MsgRequestPreVote),
+    (MessageKind::RequestPreVoteResponse, pb::MessageType::MsgRequestPreVoteResponse),
+];
+
 pub(super) fn message_in(message: RaftMessage) -> pb::Message {
-    let kind = match message.kind {
-        MessageKind::Append => pb::MessageType::MsgAppend,
-        MessageKind::AppendResponse => pb::MessageType::MsgAppendResponse,
-        MessageKind::RequestVote => pb::MessageType::MsgRequestVote,
-        MessageKind::RequestVoteResponse => pb::MessageType::MsgRequestVoteResponse,
-        MessageKind::Checkpoint => pb::MessageType::MsgSnapshot,
-        MessageKind::Heartbeat => pb::MessageType::MsgHeartbeat,
-        MessageKind::HeartbeatResponse => pb::MessageType::MsgHeartbeatResponse,
-        MessageKind::TimeoutNow => pb::MessageType::MsgTimeoutNow,
-        MessageKind::RequestPreVote => pb::MessageType::MsgRequestPreVote,
-        MessageKind::RequestPreVoteResponse => pb::MessageType::MsgRequestPreVoteResponse,
-    };
+    let (_, kind) = KINDS.into_iter().find(|(kind, _)| *kind == message.kind).expect("every kind is listed");
     let mut out = pb::Message {
         msg_type: kind,
         to: message.to.0,
@@ -178,36 +181,20 @@ pub(super) fn message_in(message: RaftMessage) -> pb::Message {
 
 /// Converts a message from raft-rs. Returns `None` for its internal kinds, which it never sends in this setup.
 pub(super) fn message_out(message: &pb::Message) -> Option<RaftMessage> {
-    let kind = match message.get_msg_type() {
-        pb::MessageType::MsgAppend => MessageKind::Append,
-        pb::MessageType::MsgAppendResponse => MessageKind::AppendResponse,
-        pb::MessageType::MsgRequestVote => MessageKind::RequestVote,
-        pb::MessageType::MsgRequestVoteResponse => MessageKind::RequestVoteResponse,
-        pb::MessageType::MsgSnapshot => MessageKind::Checkpoint,
-        pb::MessageType::MsgHeartbeat => MessageKind::Heartbeat,
-        pb::MessageType::MsgHeartbeatResponse => MessageKind::HeartbeatResponse,
-        pb::MessageType::MsgTimeoutNow => MessageKind::TimeoutNow,
-        pb::MessageType::MsgRequestPreVote => MessageKind::RequestPreVote,
-        pb::MessageType::MsgRequestPreVoteResponse => MessageKind::RequestPreVoteResponse,
-        pb::MessageType::MsgHup
-        | pb::MessageType::MsgBeat
-        | pb::MessageType::MsgPropose
-        | pb::MessageType::MsgUnreachable
-        | pb::MessageType::MsgSnapStatus
-        | pb::MessageType::MsgCheckQuorum
-        | pb::MessageType::MsgTransferLeader
-        | pb::MessageType::MsgReadIndex
-        | pb::MessageType::MsgReadIndexResp => return None,
-    };
-    let mut out = message::blank(kind, NodeId(message.to), NodeId(message.from), Term(message.term));
-    out.log_term = Term(message.log_term);
-    out.index = LogIndex(message.index);
-    out.entries = message.get_entries().iter().map(entry_out).collect();
-    out.commit = LogIndex(message.commit);
-    out.commit_term = Term(message.commit_term);
-    out.checkpoint = message.snapshot.as_ref().map(checkpoint_out);
-    out.reject = message.reject;
-    out.reject_hint = LogIndex(message.reject_hint);
-    out.context = message.context.to_vec();
-    Some(out)
+    let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.get_msg_type())?;
+    Some(RaftMessage {
+        kind,
+        to: NodeId(message.to),
+        from: NodeId(message.from),
+        term: Term(message.term),
+        log_term: Term(message.log_term),
+        index: LogIndex(message.index),
+        entries: message.get_entries().iter().map(entry_out).collect(),
+        commit: LogIndex(message.commit),
+        commit_term: Term(message.commit_term),
+        checkpoint: message.snapshot.as_ref().map(checkpoint_out),
+        reject: message.reject,
+        reject_hint: LogIndex(message.reject_hint),
+        context: message.context.to_vec(),
+    })
 }

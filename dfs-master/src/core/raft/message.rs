@@ -3,7 +3,6 @@
 //! A raft-rs message has 16 fields. Three of them (a checkpoint request and two priorities) belong to unused features;
 //! they stay zero and are not transmitted.
 
-use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};
 use serde::{Deserialize, Serialize};
 
@@ -131,17 +130,11 @@ impl RaftMessage {
         if self.from == ours.id || self.from == NodeId(0) {
             return Err(BadMessage::Sender(self.from));
         }
-        let numbers = [
-            self.term.0,
-            self.log_term.0,
-            self.index.0,
-            self.commit.0,
-            self.commit_term.0,
-            self.reject_hint.0,
-            self.from.0,
-        ];
+        let terms = [self.term, self.log_term, self.commit_term].map(|term| term.0);
+        let indices = [self.index, self.commit, self.reject_hint].map(|index| index.0);
+        let mut numbers = terms.into_iter().chain(indices).chain([self.from.0]);
         // Raft-rs would treat a message with term 0 as a local one.
-        if self.term.0 == 0 || numbers.iter().any(|n| *n > NUMBER_MAX) {
+        if self.term.0 == 0 || numbers.any(|number| number > NUMBER_MAX) {
             return Err(BadMessage::Number);
         }
         self.check_stray()?;
@@ -208,8 +201,7 @@ impl RaftMessage {
             return Err(BadMessage::Number);
         }
         check_conf(conf)?;
-        let member = [&conf.voters, &conf.learners, &conf.voters_outgoing];
-        if !member.iter().any(|set| set.contains(&ours.id)) {
+        if !conf.contains(ours.id) {
             return Err(BadMessage::NotInCheckpoint);
         }
         Ok(())
@@ -226,6 +218,7 @@ pub(super) fn is_sound(entry: &LogEntry) -> bool {
 }
 
 /// Returns a message of this kind with all optional fields zero.
+#[cfg(test)]
 pub(super) fn blank(kind: MessageKind, to: NodeId, from: NodeId, term: Term) -> RaftMessage {
     RaftMessage {
         kind,
@@ -240,6 +233,6 @@ pub(super) fn blank(kind: MessageKind, to: NodeId, from: NodeId, term: Term) -> 
         checkpoint: None,
         reject: false,
         reject_hint: LogIndex(0),
-        context: Bytes::new().to_vec(),
+        context: Vec::new(),
     }
 }

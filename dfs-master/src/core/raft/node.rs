@@ -6,14 +6,14 @@ use std::fmt;
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};
 use raft::eraftpb as pb;
-use raft::{GetEntriesContext, RawNode, StateRole, Storage as _};
+use raft::{GetEntriesContext, RawNode, StateRole};
 
 use super::convert;
 use super::member::{MemberChange, decode_changes};
 use super::message::{BadMessage, CheckpointOffer, LocalState, MessageKind, RaftMessage};
 use super::start::{self, RaftStart};
 use super::store::Store;
-use super::{Install, RaftStartError, ReadyOut, Refused};
+use super::{RaftStartError, ReadyOut, Refused};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// A member of the group.
@@ -159,9 +159,8 @@ impl RaftNode {
         if !self.leads() {
             return Err(Refused::NotLeader(self.leader()));
         }
-        let mut message = pb::Message::default();
-        message.set_msg_type(pb::MessageType::MsgPropose);
-        message.from = self.id.0;
+        let mut message =
+            pb::Message { msg_type: pb::MessageType::MsgPropose, from: self.id.0, ..pb::Message::default() };
         message.set_entries(vec![entry].into());
         self.raw.step(message).map_err(|_dropped| Refused::Busy)?;
         Ok(EntryId { index: self.last(), term: self.term() })
@@ -216,9 +215,7 @@ impl RaftNode {
     /// If no such batch has been returned yet.
     pub fn on_persisted(&mut self, number: u64) {
         assert!(number <= self.newest, "I25: batch {number} is persisted before it exists");
-        while self.waiting.front().is_some_and(|waiting| *waiting <= number) {
-            self.waiting.pop_front();
-        }
+        self.waiting.drain(..self.waiting.partition_point(|waiting| *waiting <= number));
         // A ready that needs no persisting counts as persisted with the one before it.
         let upto = self.waiting.front().map_or(self.newest, |next| next - 1);
         self.persisted_upto(upto);
@@ -378,7 +375,6 @@ impl RaftNode {
     /// checkpoint, replaces entries of that batch, or has a later term than they have.
     fn queue(&mut self, number: u64, install: Option<CheckpointOffer>, entries: Vec<LogEntry>) {
         let hard_state = self.deferred_hard_state.take();
-        let install = install.map(|CheckpointOffer { id, conf }| Install { id, conf });
         if let Some(offer) = &install {
             self.installs.push_back((number, offer.id.index.0));
         }
@@ -500,8 +496,9 @@ impl RaftNode {
     }
 
     /// Returns the number of entries in memory.
-    #[must_use]
-    pub fn entries_held(&self) -> u64 {
+    #[cfg(test)]
+    pub(super) fn entries_held(&self) -> u64 {
+        use raft::Storage as _;
         let store = self.raw.store();
         let (first, last) = (store.first_index().unwrap_or(0), store.last_index().unwrap_or(0));
         (last + 1).saturating_sub(first)

@@ -25,8 +25,8 @@ pub struct RaftStart {
 
 impl RaftStart {
     /// Returns the start of a new group with one voter.
-    #[must_use]
-    pub fn empty(id: NodeId) -> RaftStart {
+    #[cfg(test)]
+    pub(super) fn empty(id: NodeId) -> RaftStart {
         RaftStart {
             base: EntryId::default(),
             conf: ConfState::of(&[id]),

@@ -13,7 +13,7 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 const ENTRY_OVERHEAD: u64 = 32;
 
 /// The [`Storage`] that raft-rs reads from.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Store {
     pub(super) hard_state: pb::HardState,
     pub(super) conf: pb::ConfState,
@@ -30,15 +30,7 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) fn new(hard_state: pb::HardState, conf: pb::ConfState, base: (u64, u64)) -> Store {
-        Store {
-            hard_state,
-            conf,
-            base,
-            entries: VecDeque::new(),
-            bytes: 0,
-            checkpoint: None,
-            checkpoint_wanted: Cell::new(false),
-        }
+        Store { hard_state, conf, base, ..Store::default() }
     }
 
     fn last(&self) -> u64 {
@@ -98,11 +90,8 @@ impl Store {
 
     /// Records a checkpoint that is on disk, unless a newer one was installed meanwhile.
     pub(super) fn offer(&mut self, checkpoint: pb::Snapshot) {
-        if self
-            .checkpoint
-            .as_ref()
-            .is_none_or(|known| known.get_metadata().index <= checkpoint.get_metadata().index)
-        {
+        let index = checkpoint.get_metadata().index;
+        if self.checkpoint.as_ref().is_none_or(|known| known.get_metadata().index <= index) {
             self.checkpoint = Some(checkpoint);
             self.checkpoint_wanted.set(false);
         }
@@ -145,10 +134,7 @@ impl Storage for Store {
         if index < self.base.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
-        match self.entries.get(self.position(index)) {
-            Some(entry) => Ok(entry.term),
-            None => Err(Error::Store(StorageError::Unavailable)),
-        }
+        Ok(self.entries.get(self.position(index)).ok_or(Error::Store(StorageError::Unavailable))?.term)
     }
 
     fn first_index(&self) -> Result<u64> {

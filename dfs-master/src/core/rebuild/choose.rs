@@ -60,6 +60,17 @@ pub(super) struct Lost {
     pub(super) index: ChunkIndex,
 }
 
+impl Lost {
+    pub(super) fn of(id: ChunkId, held: &FoundReplica<'_>) -> Lost {
+        Lost { id, ino: held.replica.ino, index: held.replica.index }
+    }
+}
+
+/// Reports a replica or fragment that is not used.
+pub(super) fn aside(remarks: &mut Remarks, held: &FoundReplica<'_>, why: &str) {
+    remarks.add(RemarkKind::Aside, format!("chunk {} on {}", held.replica.chunk, held.disk), why.to_owned());
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chosen<'a> {
     /// Sorted by id.
@@ -75,20 +86,13 @@ pub(super) fn all<'a>(
     for (id, held) in chunks {
         match one(*id, held, remarks) {
             Some(chunk) => chosen.chunks.push(chunk),
-            None => {
-                let (ino, index) =
-                    held.first().map_or_else(Default::default, |held| (held.replica.ino, held.replica.index));
-                chosen.lost.push(Lost { id: *id, ino, index });
-            }
+            None => chosen.lost.extend(held.first().map(|held| Lost::of(*id, held))),
         }
     }
     chosen
 }
 
 fn one<'a>(id: ChunkId, held: &[FoundReplica<'a>], remarks: &mut Remarks) -> Option<Chunk<'a>> {
-    let aside = |remarks: &mut Remarks, held: &FoundReplica<'_>, what: &str| {
-        remarks.add(RemarkKind::Aside, format!("chunk {id} on {}", held.disk), what.to_owned());
-    };
     // A server with replicas on several disks will serve the newest.
     let mut newest_first = held.to_vec();
     newest_first.sort_by_key(|held| Reverse((held.replica.version, held.replica.config)));

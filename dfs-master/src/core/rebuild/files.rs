@@ -101,24 +101,16 @@ impl<'a> Parts<'a> {
                 .iter()
                 .any(|(_, backref)| backref.epoch > chunk.size_epoch && backref.size <= start(chunk.index))
         };
-        let truncated: Vec<ChunkIndex> =
-            self.chunks.values().filter(|chunk| is_truncated(chunk)).map(|chunk| chunk.index).collect();
-        for index in truncated {
-            if let Some(old) = self.chunks.remove(&index) {
-                left(remarks, &old, "a truncation removed it");
-            }
+        for (_, old) in self.chunks.extract_if(.., |_, chunk| is_truncated(chunk)) {
+            left(remarks, &old, "a truncation removed it");
         }
         let epochs = self.chunks.values().map(|chunk| chunk.size_epoch);
         let size_epoch =
             epochs.chain(backrefs.iter().map(|(_, backref)| backref.epoch)).max().unwrap_or_default();
         let size = size_of(self.chunks.values(), &backrefs, size_epoch, chunk_size);
         // Drop chunks without data. Either their first write never arrived, or a truncation removed all of it.
-        let empty: Vec<ChunkIndex> =
-            self.chunks.keys().copied().filter(|index| start(*index) >= size).collect();
-        for index in empty {
-            if let Some(old) = self.chunks.remove(&index) {
-                left(remarks, &old, "it is empty");
-            }
+        for (_, old) in self.chunks.extract_if(.., |index, _| start(*index) >= size) {
+            left(remarks, &old, "it is empty");
         }
         if self.chunks.is_empty() && self.lost.is_empty() {
             return None;
@@ -154,10 +146,7 @@ fn size_of<'c, 'a: 'c>(
     let reaches = |chunk: &Chunk<'_>| {
         let end = chunk.index.0 * u64::from(chunk_size.bytes()) + u64::from(chunk.extent);
         let finalized_size = chunk.backrefs.iter().map(|(_, backref)| backref.size).max();
-        match (chunk.digest, finalized_size) {
-            (Some(_), Some(size)) => end.min(size),
-            (Some(_), None) | (None, _) => end,
-        }
+        chunk.digest.and(finalized_size).map_or(end, |size| end.min(size))
     };
     chunks.map(reaches).chain(recorded).max().unwrap_or(0).min(FILE_SIZE_MAX)
 }

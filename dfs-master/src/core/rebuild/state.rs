@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dfs_proto::admin::{Cold, Goal, Settings};
-use dfs_proto::ids::{BootId, ChunkVersion, ClusterId, Ino, OsBootId, ServerId, ServerNum};
+use dfs_proto::ids::{Ino, ServerId, ServerNum};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Timespec;
 
@@ -12,14 +12,11 @@ use super::choose::Chunk;
 use super::files::{File, Files};
 use super::names::Path;
 use super::{Disk, Frame, RebuildError};
-use crate::core::config::CoreConfig;
-use crate::core::state::checkpoint::StateCheckpoint;
-use crate::core::state::chunks::{ChunkMeta, ChunkState, Layout, Members};
+use crate::core::state::State;
+use crate::core::state::chunks::{ChunkMeta, Layout, Members};
 use crate::core::state::namespace::{INO_END, Inode, Namespace, RootSpec};
 use crate::core::state::servers::{Server, ServerInfo};
 use crate::core::state::sessions::session_base;
-use crate::core::state::{Cluster, State};
-use crate::wal::entry::ConfState;
 
 /// The original permissions are unknown, so only root gets access. No user may gain access through a rebuild.
 const DIR_MODE: u16 = 0o700;
@@ -37,20 +34,14 @@ pub(super) fn build(
 ) -> Result<State, RebuildError> {
     let mut state = State::empty();
     state.applied = frame.at.index;
-    state.cluster = Some(Cluster {
-        id: frame.cluster,
-        generation: frame.generation,
-        chunk_size: frame.chunk_size,
-        goal: frame.goal,
-        ids_below: frame.ids_below,
-    });
-    state.sessions.restore_last(session_base(frame.generation));
+    state.cluster = Some(frame.cluster);
+    state.sessions.restore_last(session_base(frame.cluster.generation));
     for (id, num) in servers {
         state.servers.restore(server(*id, *num, disks));
     }
     state.servers.restore_epoch(1);
     let root = RootSpec { uid: 0, gid: 0, mode: DIR_MODE, now: frame.now };
-    let ns = Namespace::new(frame.chunk_size, root);
+    let ns = Namespace::new(frame.cluster.chunk_size, root);
     let mut tree = Tree { ns, dirs: BTreeMap::new(), dir_goals: BTreeMap::new(), frame };
     tree.ns.next_ino = files.last.0.max(Ino::ROOT.0).saturating_add(INO_GAP);
     for (file, path) in files.list.iter().zip(names) {
@@ -70,25 +61,11 @@ pub(super) fn build(
     Ok(state)
 }
 
-/// Wraps the state as the checkpoint of a single master.
-pub(super) fn checkpoint(cluster: ClusterId, state: State) -> StateCheckpoint {
-    StateCheckpoint::new(state, ConfState::of(&[CoreConfig::new(cluster).node]))
-}
-
 /// Returns a placeholder entry for a server, which its next registration replaces.
 fn server(id: ServerId, num: ServerNum, disks: &[Disk]) -> Server {
     let starts = disks.iter().filter(|disk| disk.disk.server == id).map(|disk| disk.disk.starts).max();
-    let info = ServerInfo {
-        id,
-        boot: BootId(0),
-        os_boot: OsBootId(0),
-        hb_ctr: starts.unwrap_or_default(),
-        name: format!("{id}"),
-        tcp: String::new(),
-        unix: None,
-        labels: Vec::new(),
-        version: String::new(),
-    };
+    let hb_ctr = starts.unwrap_or_default();
+    let info = ServerInfo { id, hb_ctr, name: id.to_string(), ..ServerInfo::default() };
     Server { num, info, reconciled: false, draining: false }
 }
 
@@ -97,21 +74,13 @@ fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
         version: chunk.version,
         config: chunk.config,
         open_num: chunk.open_num,
-        unwritten_epochs: 0,
-        state: ChunkState::Active,
         layout: Layout::new(Members::of(&chunk.members), chunk.stripe.clone().map(Arc::new)),
-        learners: Vec::new(),
-        leaving: None,
         open: chunk.digest.is_none(),
         // A replica file exists, and an fsync of its data may have been acknowledged.
         synced: true,
         written: true,
         digest: chunk.digest.unwrap_or_default().0,
-        lossy: ChunkVersion(0),
-        others: Vec::new(),
-        made_for: None,
-        ino: chunk.ino,
-        index: chunk.index,
+        ..ChunkMeta::new(chunk.ino, chunk.index, Members::default())
     }
 }
 
@@ -145,7 +114,7 @@ impl Tree<'_> {
         if let Some(code) = codes.max_by_key(|code| code.parity) {
             let cold = Some(Cold { code, after_s: Cold::DEFAULT_AFTER_S, class: None });
             self.ns.set_settings(file.ino, Some(Arc::new(Settings { class: None, cold })));
-            if file.goals.file.is_empty() && !code.protects_like(self.frame.goal.into()) {
+            if file.goals.file.is_empty() && !code.protects_like(self.frame.cluster.goal.into()) {
                 self.ns.goals.set(file.ino, Goal { goal: Some(code.parity + 1), max: None });
             }
         }

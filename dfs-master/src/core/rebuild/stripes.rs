@@ -11,7 +11,7 @@ use dfs_proto::coding::{FragmentOf, Shape};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum};
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::choose::{Chosen, Chunk, FoundReplica, Lost};
+use super::choose::{Chosen, Chunk, FoundReplica, Lost, aside};
 use super::report::{RemarkKind, Remarks};
 use crate::core::state::chunks::{Fragment, Stripe};
 
@@ -33,12 +33,10 @@ pub(super) fn assemble<'a>(
     let mut by_chunk: BTreeMap<ChunkId, Candidates<'a>> = BTreeMap::new();
     for held in fragments {
         match identity(held).filter(|of| of.is_sound() && is_complete(held)) {
-            Some(of) => by_chunk
-                .entry(of.chunk)
-                .or_default()
-                .entry((of.open_num, of.digest, of.shape))
-                .or_default()
-                .push((of.number, *held)),
+            Some(of) => {
+                let candidates = by_chunk.entry(of.chunk).or_default();
+                candidates.entry((of.open_num, of.digest, of.shape)).or_default().push((of.number, *held));
+            }
             None => aside(remarks, held, "the fragment is incomplete or had a disk error"),
         }
     }
@@ -47,20 +45,11 @@ pub(super) fn assemble<'a>(
     for (id, candidates) in by_chunk {
         let all: Vec<FoundReplica<'a>> = candidates.values().flatten().map(|(_, held)| *held).collect();
         let held = replicas.get(&id).map_or(&[][..], Vec::as_slice);
+        chosen.lost.retain(|lost| lost.id != id);
         match newest_layout(id, &candidates, held, chunks.remove(&id), remarks) {
-            Some(chunk) => {
-                chosen.lost.retain(|lost| lost.id != id);
-                chunks.insert(id, chunk);
-            }
+            Some(chunk) => _ = chunks.insert(id, chunk),
             // Older replicas must not stand in for the data that was coded.
-            None => {
-                chosen.lost.retain(|lost| lost.id != id);
-                chosen.lost.extend(all.first().map(|held| Lost {
-                    id,
-                    ino: held.replica.ino,
-                    index: held.replica.index,
-                }));
-            }
+            None => chosen.lost.extend(all.first().map(|held| Lost::of(id, held))),
         }
         let stripe = chunks.get(&id).and_then(|chunk| chunk.stripe.as_ref());
         let is_used = |held: &&FoundReplica<'_>| {
@@ -112,10 +101,6 @@ fn is_complete(held: &FoundReplica<'_>) -> bool {
     !held.replica.failed && !held.replica.learner && held.replica.digest.is_some()
 }
 
-fn aside(remarks: &mut Remarks, held: &FoundReplica<'_>, why: &str) {
-    remarks.add(RemarkKind::Aside, format!("chunk {} on {}", held.replica.chunk, held.disk), why.to_owned());
-}
-
 /// Returns the number of a stripe's fragments beyond k.
 fn spare(stripe: &Stripe) -> usize {
     stripe.numbered().count() - usize::from(stripe.shape.code.data)
@@ -156,10 +141,7 @@ fn chunk_of<'a>(
         size_epoch: used.iter().map(|replica| replica.size_epoch).max().unwrap_or_default(),
         extent: shape.blocks * BLOCK_SIZE,
         modified: used.iter().map(|replica| replica.modified).min().unwrap_or_default(),
-        backrefs: used
-            .iter()
-            .filter_map(|replica| Some((replica.modified, replica.file.as_ref()?)))
-            .collect(),
+        backrefs: used.iter().filter_map(|it| Some((it.modified, it.file.as_ref()?))).collect(),
         stripe: Some(stripe),
         is_older: false,
     })

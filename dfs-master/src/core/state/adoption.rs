@@ -5,9 +5,8 @@ use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::apply::{At, Outcome};
+use super::apply::At;
 use super::chunks::{ChunkMeta, ChunkSlot, ChunkState, Layout, MEMBERS_MAX, Members, Stripe};
-use super::command::CommandResult;
 use super::ops::{ClearChunk, NsCommand, SetChunk};
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -37,20 +36,13 @@ pub enum Pieces {
 }
 
 impl State {
-    pub(super) fn adopt_copy(&mut self, at: At, adoption: &Adoption) -> Outcome {
-        match self.try_adopt_copy(at, adoption) {
-            Ok(dropped) => Outcome { result: CommandResult::Done, dropped },
-            Err(status) => Outcome::of(CommandResult::Failed(status)),
-        }
-    }
-
     /// Returns the chunks and fragments that have received tombstones.
-    fn try_adopt_copy(&mut self, at: At, adoption: &Adoption) -> Result<Vec<ChunkId>, Status> {
+    pub(super) fn adopt_copy(&mut self, at: At, adoption: &Adoption) -> Result<Vec<ChunkId>, Status> {
         let &Adoption { slot: ChunkSlot { ino, index }, damaged: (damaged, fence, config), chunk, .. } =
             adoption;
         let old = self.chunks.get(damaged).filter(|meta| (meta.fence(), meta.config) == (fence, config));
         let old = old.ok_or(Status::WrongChunkVersion)?;
-        let is_free = |id| !self.is_allocated(id) && self.tombstones.get(id).is_none();
+        let is_free = |id| self.is_unused_id(id);
         let is_valid = match &adoption.pieces {
             Pieces::Replicas { servers, .. } => (1..=MEMBERS_MAX).contains(&servers.len()),
             Pieces::Stripe { stripe, .. } => {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::FRAGMENT_VERSION;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, ServerNum};
+use dfs_proto::meta::Attr;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
@@ -16,9 +17,10 @@ use super::chunks::{ChunkMeta, ChunkSlot, Members};
 use super::command::{Command, CommandResult, CommitFile, FinalizedChunk, NewChunk, Record, Unshare, Unused};
 use super::dir_grants::DirCommand;
 use super::namespace::Namespace;
-use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
+use super::ops::{ClearChunk, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
 use super::storage::StorageCommand;
+use super::table::set_entry;
 use super::tombstones::Tombstone;
 use super::{Cluster, State, namespace};
 
@@ -33,6 +35,10 @@ pub struct Outcome {
 impl Outcome {
     pub(super) fn of(result: CommandResult) -> Outcome {
         Outcome { result, dropped: Vec::new() }
+    }
+
+    pub(super) fn done(dropped: Vec<ChunkId>) -> Outcome {
+        Outcome { result: CommandResult::Done, dropped }
     }
 
     /// Returns the files that the command created. Its session claims them without a further record.
@@ -83,7 +89,8 @@ impl State {
             return Outcome::of(CommandResult::Failed(Status::NoSession));
         }
         let first_trashed = self.ns.trash.clock.next_id;
-        let outcome = self.apply_command(at, &record.command);
+        let applied = self.apply_command(at, &record.command);
+        let outcome = applied.unwrap_or_else(|status| Outcome::of(CommandResult::Failed(status)));
         if let Some(origin) = &record.origin {
             self.note_deleter(origin.session, first_trashed);
             for ino in outcome.created_by(&record.command) {
@@ -103,8 +110,10 @@ impl State {
         outcome
     }
 
+    /// Applies a command, or returns the status with which it is rejected.
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
-    fn apply_command(&mut self, at: At, command: &Command) -> Outcome {
+    fn apply_command(&mut self, at: At, command: &Command) -> Result<Outcome, Status> {
+        let (mut result, mut dropped) = (CommandResult::Done, Vec::new());
         match command {
             Command::Genesis { cluster, generation, chunk_size, goal } => {
                 assert!(self.cluster.is_none(), "a second genesis at {}", at.index);
@@ -112,65 +121,61 @@ impl State {
                 self.cluster =
                     Some(Cluster { id, generation, chunk_size: *chunk_size, goal: *goal, ids_below: 0 });
                 self.ns = Namespace { audit: self.ns.audit.take(), ..namespace(*chunk_size, at.wall) };
-                Outcome::of(CommandResult::Done)
             }
             Command::Ns(command) => {
                 self.ns.uses_protection |= matches!(command, NsCommand::UnlinkIf(..));
-                self.apply_ns(at, command)
+                return self.apply_ns(at, command);
             }
             Command::Remove { command, remover } => {
                 let id = self.ns.trash.clock.next_id;
                 let outcome = self.apply_ns(at, command);
                 // There is no entry if the removal failed, or if the trash was turned off meanwhile.
                 self.ns.trash.set_remover(id, *remover);
-                outcome
+                return outcome;
             }
-            Command::Dirs(command) => self.apply_dirs(at, command),
+            Command::Dirs(command) => return self.apply_dirs(at, command),
             Command::Storage(command) => {
-                let outcome = self.apply_storage(at, command);
-                if matches!(command, StorageCommand::Adopt { .. }) && outcome.result == CommandResult::Done {
+                dropped = self.apply_storage(at, command)?;
+                if matches!(command, StorageCommand::Adopt { .. }) {
                     self.renew_content_ids(at.wall);
                 }
-                outcome
             }
-            Command::Comparison(command) => Outcome::of(self.apply_comparison(command, at.wall)),
-            Command::Durability(command) => self.apply_durability(at, command),
-            Command::KeepContentEpochs => {
-                self.keeps_content_epochs = true;
-                Outcome::of(CommandResult::Done)
+            Command::Comparison(command) => self.apply_comparison(command, at.wall)?,
+            Command::Durability(command) => dropped = self.apply_durability(at, command)?,
+            Command::KeepContentEpochs => self.keeps_content_epochs = true,
+            Command::Users(command) => self.users.apply(*command)?,
+            Command::Upload(command) => result = self.apply_upload(command)?,
+            Command::Create { create, first } => {
+                let attr = self.create(&NsCommand::Create(create.clone()), first.as_ref())?;
+                result = CommandResult::Created(self.ns.getattr(attr.ino).unwrap_or(attr));
             }
-            Command::Users(command) => Outcome::of(self.users.apply(*command)),
-            Command::Upload(command) => Outcome::of(self.apply_upload(command)),
-            Command::Create { create, first } => self.create(create, first.as_ref()),
-            Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
-            Command::Publish { commit, publish } => self.publish(at, commit, publish),
-            Command::Allocate { ino, index, chunk } => Outcome::of(self.allocate(*ino, *index, chunk)),
-            Command::Commit(commit) => self.commit(at, commit),
-            Command::DropUnused { chunks } => {
-                let dropped = self.drop_unused(at, chunks);
-                Outcome { result: CommandResult::Done, dropped }
+            Command::Stage { stage, first } => {
+                result = CommandResult::Attr(self.stage(stage, first.as_ref())?)
             }
+            Command::Publish { commit, publish } => return self.publish(at, commit, publish),
+            Command::Allocate { ino, index, chunk } => {
+                result = CommandResult::Placed(self.allocate(*ino, *index, chunk)?)
+            }
+            Command::Commit(commit) => return self.commit(at, commit),
+            Command::DropUnused { chunks } => dropped = self.drop_unused(at, chunks),
             Command::OpenSession { name, os_boot } => {
-                Outcome::of(CommandResult::Session(self.sessions.open(name.clone(), *os_boot)))
+                result = CommandResult::Session(self.sessions.open(name.clone(), *os_boot));
             }
             Command::EndSession { session } => {
                 self.claims.end_session(*session);
                 self.dir_grants.end_session(*session);
                 self.group.evicted.remove(session);
                 Arc::make_mut(&mut self.session_owners).remove(session);
-                let was = self.sessions.end(*session);
-                Outcome::of(if was { CommandResult::Done } else { CommandResult::Failed(Status::NoSession) })
+                self.sessions.end(*session).ok_or(Status::NoSession)?;
             }
-            Command::RegisterServer(info) => Outcome::of(match self.servers.register(info.clone()) {
-                Some(num) => CommandResult::Server(num),
-                None => CommandResult::Failed(Status::TooBig),
-            }),
+            Command::RegisterServer(info) => {
+                result = CommandResult::Server(self.servers.register(info.clone()).ok_or(Status::TooBig)?);
+            }
             Command::ServerReconciled { server, boot } => {
                 self.servers.mark_reconciled(*server, *boot);
                 if self.servers.get(*server).is_some_and(|known| known.info.boot == *boot) {
                     self.durability.note_reconciled(*server);
                 }
-                Outcome::of(CommandResult::Done)
             }
             Command::NewGeneration { generation } => {
                 if let Some(cluster) = &mut self.cluster {
@@ -179,120 +184,86 @@ impl State {
                 }
                 self.running_hash.accept();
                 self.group.detached = false;
-                Outcome::of(CommandResult::Done)
             }
             Command::ReserveIds { below } => {
                 if let Some(cluster) = &mut self.cluster {
                     assert!(*below >= cluster.ids_below, "I1: the id range shrinks at {}", at.index);
                     cluster.ids_below = *below;
                 }
-                Outcome::of(CommandResult::Done)
             }
-            Command::SkipSessions { last } => {
-                self.sessions.restore_last(self.sessions.last().max(*last));
-                Outcome::of(CommandResult::Done)
-            }
-            Command::SkipInodes { below } => {
-                self.ns.skip_inodes(*below);
-                Outcome::of(CommandResult::Done)
-            }
-            Command::Recovering { chunks } => Outcome::of(self.recovering(chunks)),
-            Command::Activate { chunks } => Outcome::of(self.activate(chunks)),
-            Command::AddLearners { learners } => Outcome::of(self.add_learners(learners, 1)),
-            Command::Raise { learners } => Outcome::of(self.raise(learners, 1)),
-            Command::RaiseParallel { learners } => Outcome::of(self.raise(learners, usize::MAX)),
-            Command::DropLearners { learners } => Outcome::of(self.drop_learners(learners)),
+            Command::SkipSessions { last } => self.sessions.restore_last(self.sessions.last().max(*last)),
+            Command::SkipInodes { below } => self.ns.skip_inodes(*below),
+            Command::Recovering { chunks } => self.recovering(chunks),
+            Command::Activate { chunks } => self.activate(chunks),
+            Command::AddLearners { learners } => self.add_learners(learners, 1),
+            Command::Raise { learners } => self.raise(learners, 1),
+            Command::RaiseParallel { learners } => self.raise(learners, usize::MAX),
+            Command::DropLearners { learners } => self.drop_learners(learners),
             Command::CommitLearner { chunk, version, config, server } => {
-                Outcome::of(self.commit_learner(*chunk, *version, *config, *server))
+                self.commit_learner(*chunk, *version, *config, *server)?;
             }
-            Command::BeginRemovals { leaving } => Outcome::of(self.begin_removals(leaving)),
-            Command::FinishRemovals { left } => Outcome::of(self.finish_removals(left)),
+            Command::BeginRemovals { leaving } => self.begin_removals(leaving),
+            Command::FinishRemovals { left } => self.finish_removals(left),
             Command::DrainServer { server, drain } => {
-                let known = self.servers.drain(*server, *drain);
-                Outcome::of(if known { CommandResult::Done } else { CommandResult::Failed(Status::NotFound) })
+                self.servers.drain(*server, *drain).ok_or(Status::NotFound)?
             }
             Command::MaintainServer { server, for_ms } => {
                 let maintenance = for_ms.map(|for_ms| Maintenance { since: at.wall, for_ms });
-                let known = self.servers.maintain(*server, maintenance);
-                Outcome::of(if known { CommandResult::Done } else { CommandResult::Failed(Status::NotFound) })
+                self.servers.maintain(*server, maintenance).ok_or(Status::NotFound)?;
             }
-            Command::RemoveServer { server, removed } => {
-                self.servers.set_removed(*server, *removed);
-                Outcome::of(CommandResult::Done)
+            Command::RemoveServer { server, removed } => self.servers.set_removed(*server, *removed),
+            Command::SetLogMirrors { servers } => self.servers.set_log_mirrors(servers.clone()),
+            Command::LogEvents { events } => events.iter().for_each(|event| self.add_event(event.clone())),
+            Command::Group(command) => self.apply_group(command)?,
+            Command::Security(command) => result = self.apply_security(command, at.wall.sec),
+            Command::Protect(command) => {
+                let released = self.apply_protect(command, at.wall)?;
+                dropped = self.release_chunks(at, released);
             }
-            Command::SetLogMirrors { servers } => {
-                self.servers.set_log_mirrors(servers.clone());
-                Outcome::of(CommandResult::Done)
-            }
-            Command::LogEvents { events } => {
-                events.iter().for_each(|event| self.add_event(event.clone()));
-                Outcome::of(CommandResult::Done)
-            }
-            Command::Group(command) => Outcome::of(self.apply_group(command)),
-            Command::Security(command) => Outcome::of(self.apply_security(command, at.wall.sec)),
-            Command::Protect(command) => match self.apply_protect(command, at.wall) {
-                Ok(released) => {
-                    Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, released) }
-                }
-                Err(status) => Outcome::of(CommandResult::Failed(status)),
-            },
-            Command::DeleteUnknown { chunks } => self.delete_unknown(at, chunks),
-            Command::SetPolicy(policy) => {
-                self.policy = *policy;
-                Outcome::of(CommandResult::Done)
-            }
-            Command::SetGoal(set) => Outcome::of(match set.apply(&mut self.ns) {
-                Ok(()) => CommandResult::Done,
-                Err(status) => CommandResult::Failed(status),
-            }),
-            Command::FinalizeChunks { chunks } => Outcome::of(self.finalize(chunks)),
-            Command::CountBlocks { chunks } => Outcome::of(self.count_blocks(chunks)),
-            Command::Dismiss(removal) => Outcome::of(self.dismiss(removal)),
-            Command::Unshare(unshare) => self.unshare(at, unshare),
-            Command::DropHoles { chunks } => self.drop_holes(at, chunks),
-            Command::Reopen { chunk, open_num } => Outcome::of(self.reopen(*chunk, *open_num)),
-            Command::AcceptDataLoss(order) => Outcome::of(self.accept_data_loss(at, order)),
-            Command::StateHash(mark) => {
-                self.running_hash.compare(*mark);
-                Outcome::of(CommandResult::Done)
-            }
-            Command::FreeInodes(free) => self.apply_ns(at, &NsCommand::FreeInodes(free.clone())),
+            Command::DeleteUnknown { chunks } => dropped = self.delete_unknown(at, chunks),
+            Command::SetPolicy(policy) => self.policy = *policy,
+            Command::SetGoal(set) => set.apply(&mut self.ns)?,
+            Command::FinalizeChunks { chunks } => self.finalize(chunks),
+            Command::CountBlocks { chunks } => self.count_blocks(chunks),
+            Command::Dismiss(removal) => self.dismiss(removal)?,
+            Command::Unshare(unshare) => dropped = self.unshare(at, unshare)?,
+            Command::DropHoles { chunks } => dropped = self.drop_holes(at, chunks),
+            Command::Reopen { chunk, open_num } => self.reopen(*chunk, *open_num)?,
+            Command::AcceptDataLoss(order) => self.accept_data_loss(at, order)?,
+            Command::StateHash(mark) => self.running_hash.compare(*mark),
+            Command::FreeInodes(free) => return self.apply_ns(at, &NsCommand::FreeInodes(free.clone())),
             Command::Tombstones { done, forget } => {
                 done.iter().for_each(|chunk| self.tombstones.finish(*chunk));
                 forget.iter().for_each(|chunk| self.tombstones.remove(*chunk));
-                Outcome::of(CommandResult::Done)
             }
         }
+        Ok(Outcome { result, dropped })
     }
 
-    pub(super) fn apply_ns(&mut self, at: At, command: &NsCommand) -> Outcome {
-        if let Err(status) = self.check_sharing(command) {
-            return Outcome::of(CommandResult::Failed(status));
-        }
+    pub(super) fn apply_ns(&mut self, at: At, command: &NsCommand) -> Result<Outcome, Status> {
+        self.check_sharing(command)?;
         let next_ino = self.ns.next_ino();
-        match self.ns.apply(command) {
-            Err(status) => Outcome::of(CommandResult::Failed(status)),
-            Ok(NsOutcome::Done) => Outcome::of(CommandResult::Done),
-            Ok(NsOutcome::Attr(attr)) => Outcome::of(CommandResult::Attr(attr)),
-            Ok(NsOutcome::Removed(removed)) => {
+        Ok(match self.ns.apply(command)? {
+            NsOutcome::Done => Outcome::of(CommandResult::Done),
+            NsOutcome::Attr(attr) => Outcome::of(CommandResult::Attr(attr)),
+            NsOutcome::Removed(removed) => {
                 self.dir_grants.remove(removed.ino);
                 Outcome::of(CommandResult::Removed(removed))
             }
-            Ok(NsOutcome::Renamed(renamed)) => {
+            NsOutcome::Renamed(renamed) => {
                 renamed.replaced.iter().for_each(|replaced| self.dir_grants.remove(replaced.ino));
                 Outcome::of(CommandResult::Renamed(renamed))
             }
-            Ok(NsOutcome::Intended(boundary)) => {
+            NsOutcome::Intended(boundary) => {
                 // The boundary chunk is about to be zeroed. A new write epoch invalidates any finalization in progress,
                 // whose digest covers the old bytes.
-                let open_num = self.chunks.get(boundary.chunk).map(|meta| OpenNum(meta.open_num.0 + 1));
-                open_num.into_iter().for_each(|open_num| {
-                    self.reopen(boundary.chunk, open_num);
-                });
+                if let Some(meta) = self.chunks.get(boundary.chunk) {
+                    _ = self.reopen(boundary.chunk, OpenNum(meta.open_num.0 + 1));
+                }
                 Outcome::of(CommandResult::Intended)
             }
-            Ok(NsOutcome::Truncated { attr, dropped }) => {
-                self.end_truncations(&[attr.ino]);
+            NsOutcome::Truncated { attr, dropped } => {
+                set_entry(&mut self.truncations, attr.ino, None);
                 if let NsCommand::Share(share) = command {
                     self.share(share);
                 }
@@ -302,97 +273,66 @@ impl State {
                 }
                 Outcome { result: CommandResult::Attr(attr), dropped: self.release_chunks(at, dropped) }
             }
-            Ok(NsOutcome::Freed { inos, dropped }) => {
-                self.end_truncations(&inos);
-                Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, dropped) }
+            NsOutcome::Freed { inos, dropped } => {
+                inos.into_iter().for_each(|ino| set_entry(&mut self.truncations, ino, None));
+                Outcome::done(self.release_chunks(at, dropped))
             }
-        }
-    }
-
-    fn end_truncations(&mut self, inos: &[Ino]) {
-        if inos.iter().any(|ino| self.truncations.contains_key(ino)) {
-            let truncations = Arc::make_mut(&mut self.truncations);
-            inos.iter().for_each(|ino| {
-                truncations.remove(ino);
-            });
-        }
-    }
-
-    fn create(&mut self, create: &Create, first: Option<&NewChunk>) -> Outcome {
-        Outcome::of(match self.ns.apply(&NsCommand::Create(create.clone())) {
-            Ok(NsOutcome::Attr(attr)) => {
-                if let Some(chunk) = first {
-                    // This cannot fail, because a new file has a hole at index 0.
-                    self.allocate(attr.ino, ChunkIndex(0), chunk);
-                }
-                CommandResult::Created(self.ns.getattr(attr.ino).unwrap_or(attr))
-            }
-            Ok(other) => unreachable!("Create came to {other:?}"),
-            Err(status) => CommandResult::Failed(status),
         })
     }
 
-    pub(super) fn stage(&mut self, at: At, stage: &Stage, first: Option<&NewChunk>) -> Outcome {
-        self.ns.uses_protection = true;
-        let outcome = self.apply_ns(at, &NsCommand::Stage(stage.clone()));
-        if let (CommandResult::Attr(attr), Some(chunk)) = (&outcome.result, first) {
-            self.allocate(attr.ino, ChunkIndex(0), chunk);
+    /// Applies a command that creates a file, and allocates its first chunk. Returns the attributes from before that allocation.
+    fn create(&mut self, command: &NsCommand, first: Option<&NewChunk>) -> Result<Attr, Status> {
+        let attr = self.ns.apply(command)?.into_attr();
+        if let Some(chunk) = first {
+            // This cannot fail, because a new file has a hole at index 0.
+            _ = self.allocate(attr.ino, ChunkIndex(0), chunk);
         }
-        outcome
+        Ok(attr)
     }
 
-    fn publish(&mut self, at: At, file: &CommitFile, publish: &Publish) -> Outcome {
+    pub(super) fn stage(&mut self, stage: &Stage, first: Option<&NewChunk>) -> Result<Attr, Status> {
+        self.ns.uses_protection = true;
+        self.create(&NsCommand::Stage(stage.clone()), first)
+    }
+
+    fn publish(&mut self, at: At, file: &CommitFile, publish: &Publish) -> Result<Outcome, Status> {
         self.ns.uses_protection = true;
         let is_in_file = |chunk: &ChunkId| {
             self.chunks.get(*chunk).is_some_and(|meta| meta.slots().any(|slot| slot.ino == publish.ino))
         };
         if !file.synced.iter().all(is_in_file) {
             // The record that allocated it was lost, so the file has a hole in place of its data.
-            return Outcome::of(CommandResult::Failed(Status::Io));
+            return Err(Status::Io);
         }
-        let committed = self.commit(at, file);
-        if matches!(committed.result, CommandResult::Failed(_)) {
-            return committed;
-        }
+        let committed = self.commit(at, file)?;
         let named = self.apply_ns(at, &NsCommand::Publish(Box::new(publish.clone())));
-        Outcome { result: named.result, ..committed }
+        Ok(Outcome { result: named.map_or_else(CommandResult::Failed, |named| named.result), ..committed })
     }
 
-    fn allocate(&mut self, ino: Ino, index: ChunkIndex, chunk: &NewChunk) -> CommandResult {
+    /// Fills a hole with a new chunk. Returns the chunk that is in the slot afterwards.
+    fn allocate(&mut self, ino: Ino, index: ChunkIndex, chunk: &NewChunk) -> Result<ChunkId, Status> {
         assert!(self.knows_id(chunk.id), "I1: {} is outside the reserved ids", chunk.id);
         assert!(self.tombstones.get(chunk.id).is_none(), "I1: {} was deleted once", chunk.id);
         if let Ok(Some(existing)) = self.ns.chunk_at(ino, index) {
-            return CommandResult::Placed(existing);
+            return Ok(existing);
         }
-        let set = SetChunk { ino, index, chunk: chunk.id };
-        match self.ns.apply(&NsCommand::SetChunk(set)) {
-            Ok(_) => {
-                let meta = ChunkMeta::new(ino, index, Members::of(&chunk.members));
-                self.chunks.insert(chunk.id, &meta);
-                self.note_allocation(chunk.id, &meta);
-                CommandResult::Placed(chunk.id)
-            }
-            Err(status) => CommandResult::Failed(status),
-        }
+        self.ns.apply(&NsCommand::SetChunk(SetChunk { ino, index, chunk: chunk.id }))?;
+        let meta = ChunkMeta::new(ino, index, Members::of(&chunk.members));
+        self.chunks.insert(chunk.id, &meta);
+        self.note_allocation(chunk.id, &meta);
+        Ok(chunk.id)
     }
 
-    pub(super) fn commit(&mut self, at: At, file: &CommitFile) -> Outcome {
+    pub(super) fn commit(&mut self, at: At, file: &CommitFile) -> Result<Outcome, Status> {
         // An inode flag blocks the attributes but must not lose the acknowledged data.
         let set = file.set.clone().map(NsCommand::Setattr).filter(|set| self.ns.check_flags(set).is_ok());
         // Check the setattr first, so that both commands apply or neither does.
-        if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check_without_quotas(set)) {
-            return Outcome::of(CommandResult::Failed(status));
-        }
+        set.iter().try_for_each(|set| self.ns.check_without_quotas(set))?;
         let size_before = self.ns.inode(file.commit.ino).map_or(0, |inode| inode.size);
-        let mut attr = None;
-        for command in [Some(NsCommand::Commit(file.commit.clone())), set].into_iter().flatten() {
-            match self.ns.apply_without_quotas(&command) {
-                Ok(NsOutcome::Attr(now)) => attr = Some(now),
-                Ok(other) => unreachable!("a commit came to {other:?}"),
-                Err(status) => return Outcome::of(CommandResult::Failed(status)),
-            }
+        let mut attr = self.ns.apply_without_quotas(&NsCommand::Commit(file.commit.clone()))?.into_attr();
+        if let Some(set) = &set {
+            attr = self.ns.apply_without_quotas(set)?.into_attr();
         }
-        let Some(attr) = attr else { unreachable!("the commit itself was applied") };
         let ino = file.commit.ino;
         let chunks = self.ns.chunk_size().chunks_for(attr.size);
         self.note_growth(ino, size_before, attr.size);
@@ -418,7 +358,7 @@ impl State {
             file.unused.iter().map(|(index, chunk)| Unused { ino, index: *index, chunk: *chunk }).collect();
         let dropped = self.drop_unused(at, &unused);
         let attr = if dropped.is_empty() { attr } else { self.ns.getattr(ino).unwrap_or(attr) };
-        Outcome { result: CommandResult::Attr(attr), dropped }
+        Ok(Outcome { result: CommandResult::Attr(attr), dropped })
     }
 
     /// Updates the flags of a chunk if it belongs to `ino`. Skips the update if nothing changes.
@@ -454,7 +394,7 @@ impl State {
 
     /// Replaces chunks that consist only of holes with a hole in their file. Keeps a chunk that has changed since its
     /// finalization, or whose file is being truncated.
-    fn drop_holes(&mut self, at: At, chunks: &[FinalizedChunk]) -> Outcome {
+    fn drop_holes(&mut self, at: At, chunks: &[FinalizedChunk]) -> Vec<ChunkId> {
         let mut dropped = Vec::new();
         for FinalizedChunk { chunk, version, open_num, .. } in chunks {
             let meta = self.chunks.get(*chunk).filter(|meta| meta.can_finalize_at(*version, *open_num));
@@ -464,7 +404,7 @@ impl State {
                 dropped.extend(gone);
             }
         }
-        Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, dropped) }
+        self.release_chunks(at, dropped)
     }
 
     /// Takes chunks that have each lost a reference. Creates tombstones for those with no reference left, and returns
@@ -500,16 +440,16 @@ impl State {
     }
 
     /// Creates tombstones for the chunks that have neither a map entry nor a tombstone.
-    fn delete_unknown(&mut self, at: At, chunks: &[(ChunkId, Vec<ServerNum>)]) -> Outcome {
+    fn delete_unknown(&mut self, at: At, chunks: &[(ChunkId, Vec<ServerNum>)]) -> Vec<ChunkId> {
         let mut dropped = Vec::new();
         for (chunk, servers) in chunks {
-            if !self.is_allocated(*chunk) && self.tombstones.get(*chunk).is_none() {
+            if self.is_unused_id(*chunk) {
                 // A tombstone deletes replicas of any version.
                 self.bury(at, *chunk, ChunkVersion(1), servers.as_slice().into());
                 dropped.push(*chunk);
             }
         }
-        Outcome { result: CommandResult::Done, dropped }
+        dropped
     }
 
     /// Checks a namespace command against the chunk map.
@@ -535,9 +475,7 @@ impl State {
     /// Adds the new slot to the references of the shared chunk.
     fn share(&mut self, share: &Share) {
         let slot = ChunkSlot { ino: share.ino, index: share.index };
-        let new =
-            self.chunks.get(share.chunk).is_some_and(|meta| !meta.slots().any(|existing| existing == slot));
-        if new {
+        if self.chunks.get(share.chunk).is_some_and(|meta| meta.slots().all(|other| other != slot)) {
             self.chunks.update(share.chunk, |meta| meta.others.push(slot));
         }
     }
@@ -559,14 +497,13 @@ impl State {
         true
     }
 
-    fn unshare(&mut self, at: At, unshare: &Unshare) -> Outcome {
+    fn unshare(&mut self, at: At, unshare: &Unshare) -> Result<Vec<ChunkId>, Status> {
         let Unshare { ino, index, own, digest } = *unshare;
         let at_index = |index| self.ns.chunk_at(ino, index).ok().flatten();
         let (shared, spare) = (at_index(index), at_index(index.spare()));
         let is_finalized = |chunk: &ChunkId| {
-            self.chunks
-                .get(*chunk)
-                .is_some_and(|meta| self.is_immutable(*chunk, &meta) && !meta.open && meta.digest == digest)
+            let meta = self.chunks.get(*chunk);
+            meta.is_some_and(|meta| self.is_immutable(*chunk, &meta) && !meta.open && meta.digest == digest)
         };
         let fresh = |meta: ChunkMeta| {
             (meta.version, meta.config, meta.open_num) == (ChunkVersion(1), ConfigNum(1), OpenNum(1))
@@ -575,10 +512,8 @@ impl State {
                 && meta.leaving.is_none()
         };
         let is_made = spare == Some(own) && self.chunks.get(own).is_some_and(fresh);
-        let Some(shared) = shared.filter(is_finalized).filter(|_| is_made && self.ns.intent(ino).is_none())
-        else {
-            return Outcome::of(CommandResult::Failed(Status::Recovering));
-        };
+        let shared = shared.filter(is_finalized).filter(|_| is_made && self.ns.intent(ino).is_none());
+        let shared = shared.ok_or(Status::Recovering)?;
         let mut change = |command: &NsCommand| {
             let done = self.ns.apply(command);
             assert!(done.is_ok(), "{command:?} failed on a validated slot: {done:?}");
@@ -588,10 +523,7 @@ impl State {
         change(&clear(index, shared));
         if is_of_nothing(digest) {
             // The private chunk has only holes. It may never be written, and then no finalization would drop it.
-            return Outcome {
-                result: CommandResult::Done,
-                dropped: self.release_chunks(at, vec![own, shared]),
-            };
+            return Ok(self.release_chunks(at, vec![own, shared]));
         }
         change(&NsCommand::SetChunk(SetChunk { ino, index, chunk: own }));
         self.comparison.inherit(shared, own);
@@ -600,6 +532,6 @@ impl State {
             (meta.index, meta.open, meta.digest) = (index, false, digest);
             (meta.synced, meta.written) = (true, true);
         });
-        Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, vec![shared]) }
+        Ok(self.release_chunks(at, vec![shared]))
     }
 }

@@ -9,6 +9,7 @@
 //! bug, or corruption that the log's checksums missed.
 
 mod book;
+mod cursor;
 mod names;
 mod inodes;
 mod sides;
@@ -25,30 +26,38 @@ use dfs_proto::ids::LogIndex;
 
 use super::State;
 use book::Book;
+use cursor::Cursor;
 
 pub(crate) use replicas::{Inventory, comparison_end};
 
-/// The progress of a check. Each stage relies on the counts of the earlier ones.
-#[derive(Debug)]
-enum Stage {
-    Names(names::At),
-    Inodes(u64),
-    Lists(sides::ListAt),
-    Sides(sides::At),
-    Reach(reach::At),
-    Trash(u64),
-    History(u64),
-    Chunks(u64),
-    Tombstones(u64),
-    Rest,
-    Done,
-}
+/// Continues one stage of a check. Returns whether the stage is complete.
+type Stage = fn(&State, &mut Book, &mut Cursor) -> bool;
+
+/// Each stage relies on the counts of the earlier ones.
+const STAGES: [Stage; 14] = [
+    names::step,
+    inodes::step,
+    sides::lists,
+    sides::symlinks,
+    sides::xattrs,
+    sides::goals,
+    sides::orphans,
+    sides::truncations,
+    reach::step,
+    protect::trash,
+    protect::history,
+    chunks::step,
+    chunks::tombstones,
+    rest::step,
+];
 
 /// A consistency check in progress.
 #[derive(Debug)]
 pub struct Checker {
     state: State,
-    stage: Stage,
+    /// The index of the current stage in [`STAGES`].
+    stage: usize,
+    cursor: Cursor,
     book: Book,
 }
 
@@ -56,46 +65,19 @@ impl Checker {
     /// Starts a check of `state`.
     #[must_use]
     pub fn new(state: State) -> Checker {
-        Checker { state, stage: Stage::Names(names::At::default()), book: Book::default() }
+        Checker { state, stage: 0, cursor: Cursor::default(), book: Book::default() }
     }
 
     /// Checks up to `budget` more entries. Returns whether the check is complete.
     pub fn step(&mut self, budget: usize) -> bool {
-        let (state, book) = (&self.state, &mut self.book);
-        let mut left = budget.max(1);
-        while left > 0 {
-            let next = match &mut self.stage {
-                Stage::Names(at) => names::step(state, book, at, &mut left).then_some(Stage::Inodes(0)),
-                Stage::Inodes(at) => {
-                    inodes::step(state, book, at, &mut left).then(|| Stage::Lists(Default::default()))
-                }
-                Stage::Lists(at) => {
-                    sides::lists(state, book, at, &mut left).then(|| Stage::Sides(Default::default()))
-                }
-                Stage::Sides(at) => {
-                    sides::step(state, book, at, &mut left).then(|| Stage::Reach(Default::default()))
-                }
-                Stage::Reach(at) => reach::step(state, book, at, &mut left).then_some(Stage::Trash(0)),
-                Stage::Trash(at) => protect::trash(state, book, at, &mut left).then_some(Stage::History(0)),
-                Stage::History(at) => {
-                    protect::history(state, book, at, &mut left).then_some(Stage::Chunks(0))
-                }
-                Stage::Chunks(at) => chunks::step(state, book, at, &mut left).then_some(Stage::Tombstones(0)),
-                Stage::Tombstones(at) => {
-                    chunks::tombstones(state, book, at, &mut left).then_some(Stage::Rest)
-                }
-                Stage::Rest => {
-                    rest::check(state, book);
-                    protect::finish(&state.ns, book);
-                    Some(Stage::Done)
-                }
-                Stage::Done => return true,
-            };
-            if let Some(next) = next {
-                self.stage = next;
+        self.cursor.left = budget.max(1);
+        while let Some(stage) = STAGES.get(self.stage).filter(|_| self.cursor.left > 0) {
+            if stage(&self.state, &mut self.book, &mut self.cursor) {
+                self.stage += 1;
+                self.cursor.move_to(0);
             }
         }
-        matches!(self.stage, Stage::Done)
+        self.stage == STAGES.len()
     }
 
     /// Takes up to `most` pending findings. Also returns how many findings were dropped because the buffer was full.

@@ -15,15 +15,12 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, ChunkSlot, Chunks, Layout, MEMBERS_MAX, Members};
+use super::chunks::{ChunkMeta, ChunkSlot, Chunks, MEMBERS_MAX, Members};
 use super::command::Origin;
 use super::group::Group;
-use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
-use super::servers::{Maintenance, Server};
-use super::sessions::Session;
+use super::namespace::{LoadError, NamespaceReader};
 use super::storage::StorageReader;
-use super::tombstones::Tombstone;
-use super::{Cluster, RunningHash, State, contents};
+use super::{Cluster, State, contents};
 use crate::core::policy::Thresholds;
 use crate::wal::checkpoint::{CheckpointError, CheckpointReader, Section};
 use crate::wal::entry::{ConfState, EntryId};
@@ -53,7 +50,6 @@ const REMOVED: u16 = 15;
 /// build refuses any section that it does not know. Later sections must follow the same rule.
 const GROUP: u16 = 16;
 const CLAIMS: u16 = 17;
-const OF_GROUPS: [u16; 2] = [GROUP, CLAIMS];
 /// Principals, tokens and exported subtrees. Declared only if the cluster has a CA.
 const SECURITY: u16 = 18;
 /// Quotas, the trash and snapshots. Declared only once a record of format 7 was applied.
@@ -80,24 +76,27 @@ const USERS: u16 = 28;
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
 const VERSION: u16 = 1;
-const ALL: [u16; 14] = [
-    HEAD,
-    NAMESPACE,
-    CHUNKS,
-    TOMBSTONES,
-    SESSIONS,
-    SERVERS,
-    RUNNING_HASH,
-    POLICY,
-    MAINTENANCE,
-    HOT_CHUNKS,
-    SHARED,
-    EVENTS,
-    REMOVED,
-    TERMS,
-];
-/// The sections that older checkpoints may lack.
+/// The sections that every checkpoint has.
+const REQUIRED: [u16; 7] = [HEAD, NAMESPACE, CHUNKS, TOMBSTONES, SESSIONS, SERVERS, RUNNING_HASH];
+/// The sections that this build always declares, but older checkpoints may lack.
 const OPTIONAL: [u16; 7] = [POLICY, MAINTENANCE, HOT_CHUNKS, SHARED, EVENTS, REMOVED, TERMS];
+/// A section that is declared only once its feature is in use, and the test for that.
+type Feature = (u16, fn(&State) -> bool);
+const FEATURES: [Feature; 13] = [
+    (GROUP, |state| state.group != Group::default()),
+    (CLAIMS, |state| state.group != Group::default()),
+    (SECURITY, |state| state.security_entries().next().is_some()),
+    (PROTECTION, |state| state.ns.uses_protection),
+    (DIR_GRANTS, |state| state.dir_grants.is_used()),
+    (STORAGE, State::uses_storage),
+    (DATA_VERSIONS, |state| state.ns.keeps_data_versions),
+    (LOG_MIRRORS, |state| !state.servers.log_mirrors().is_empty()),
+    (COMPARISON, |state| state.comparison.has_begun),
+    (DURABILITY, |state| state.durability.has_begun),
+    (RESERVATIONS, |state| state.ns.reservations.is_used),
+    (CONTENT_EPOCHS, |state| state.keeps_content_epochs),
+    (USERS, |state| state.users.has_begun),
+];
 
 /// A block is closed at this size. It is far enough below the block limit to leave space for the largest entry.
 const BLOCK_BYTES: usize = 128 << 10;
@@ -200,24 +199,9 @@ impl StateCheckpoint {
     /// Returns the sections that [`StateCheckpoint::write`] produces.
     #[must_use]
     pub fn sections(&self) -> Vec<Section> {
-        let of_groups = OF_GROUPS.into_iter().filter(|_| self.state.group != Group::default());
-        let security = self.state.security_entries().next().map(|_| SECURITY);
-        let protection = self.state.ns.uses_protection().then_some(PROTECTION);
-        ALL.into_iter()
-            .chain(of_groups)
-            .chain(security)
-            .chain(protection)
-            .chain(self.state.dir_grants.is_used().then_some(DIR_GRANTS))
-            .chain(self.state.uses_storage().then_some(STORAGE))
-            .chain(self.state.ns.keeps_data_versions.then_some(DATA_VERSIONS))
-            .chain(self.state.servers.log_mirrors().first().map(|_| LOG_MIRRORS))
-            .chain(self.state.comparison.has_begun().then_some(COMPARISON))
-            .chain(self.state.durability.has_begun().then_some(DURABILITY))
-            .chain(self.state.ns.reservations.is_used.then_some(RESERVATIONS))
-            .chain(self.state.keeps_content_epochs.then_some(CONTENT_EPOCHS))
-            .chain(self.state.users.has_begun.then_some(USERS))
-            .map(|id| Section { id, version: VERSION })
-            .collect()
+        let in_use = FEATURES.into_iter().filter(|(_, is_used)| is_used(&self.state)).map(|(id, _)| id);
+        let ids = REQUIRED.into_iter().chain(OPTIONAL).chain(in_use);
+        ids.map(|id| Section { id, version: VERSION }).collect()
     }
 
     /// Passes every block to `sink`, section by section.
@@ -226,11 +210,7 @@ impl StateCheckpoint {
     /// The sink's first error.
     pub fn write<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
         self.state.write(sink)?;
-        let mut terms = Blocks::new(TERMS, sink);
-        for first in &self.terms {
-            terms.put(first)?;
-        }
-        terms.end()
+        write_section(sink, TERMS, &self.terms)
     }
 
     #[must_use]
@@ -239,31 +219,22 @@ impl StateCheckpoint {
     }
 }
 
-/// Gathers entries into blocks.
-struct Blocks<'a, S> {
+/// Gathers a section's entries into blocks. Without entries there is no block.
+fn write_section<E>(
+    sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>,
     section: u16,
-    bytes: Vec<u8>,
-    sink: &'a mut S,
-}
-
-impl<'a, E, S: FnMut(u16, &[u8]) -> Result<(), E>> Blocks<'a, S> {
-    fn new(section: u16, sink: &'a mut S) -> Blocks<'a, S> {
-        Blocks { section, bytes: Vec::new(), sink }
-    }
-
-    fn put<T: Serialize>(&mut self, entry: &T) -> Result<(), E> {
+    entries: impl IntoIterator<Item: Serialize>,
+) -> Result<(), E> {
+    let mut bytes = Vec::new();
+    for entry in entries {
         // Serialising into memory fails only for types without a length, of which a state has none.
-        postcard::to_extend(entry, &mut self.bytes).expect("an entry serialises");
-        if self.bytes.len() >= BLOCK_BYTES {
-            (self.sink)(self.section, &self.bytes)?;
-            self.bytes.clear();
+        postcard::to_extend(&entry, &mut bytes).expect("an entry serialises");
+        if bytes.len() >= BLOCK_BYTES {
+            sink(section, &bytes)?;
+            bytes.clear();
         }
-        Ok(())
     }
-
-    fn end(self) -> Result<(), E> {
-        if self.bytes.is_empty() { Ok(()) } else { (self.sink)(self.section, &self.bytes) }
-    }
+    if bytes.is_empty() { Ok(()) } else { sink(section, &bytes) }
 }
 
 impl State {
@@ -276,123 +247,47 @@ impl State {
             }
         });
         failed?;
-        let unwritten_epochs = self.write_chunks(sink)?;
-        let mut tombstones = Blocks::new(TOMBSTONES, sink);
-        for entry in self.tombstones.iter_from(ChunkId(0)) {
-            tombstones.put(&entry)?;
-        }
-        tombstones.end()?;
-        let mut sessions = Blocks::new(SESSIONS, sink);
-        for entry in self.sessions.iter() {
-            sessions.put(&entry)?;
-        }
-        sessions.end()?;
-        let mut servers = Blocks::new(SERVERS, sink);
-        self.servers.iter().try_for_each(|server| servers.put(server))?;
-        servers.end()?;
-        let mut running_hash = Blocks::new(RUNNING_HASH, sink);
-        running_hash.put(&self.running_hash)?;
-        running_hash.end()?;
-        let mut policy = Blocks::new(POLICY, sink);
-        if self.policy != Thresholds::default() {
-            policy.put(&self.policy)?;
-        }
-        policy.end()?;
-        let mut maintained = Blocks::new(MAINTENANCE, sink);
-        for entry in self.servers.maintained() {
-            maintained.put(&entry)?;
-        }
-        maintained.end()?;
-        let mut hot_chunks = Blocks::new(HOT_CHUNKS, sink);
-        for chunk in self.hot_chunks.iter() {
-            hot_chunks.put(chunk)?;
-        }
-        hot_chunks.end()?;
-        let mut shared = Blocks::new(SHARED, sink);
-        for (id, meta) in self.chunks.shared() {
-            shared.put(&(id, SharedRefs { others: meta.others, made_for: meta.made_for }))?;
-        }
-        shared.end()?;
-        let mut events = Blocks::new(EVENTS, sink);
-        self.events.iter().try_for_each(|event| events.put(event))?;
-        events.end()?;
-        let mut removed = Blocks::new(REMOVED, sink);
-        self.servers.removed().try_for_each(|entry| removed.put(&entry))?;
-        removed.end()?;
-        self.write_group(sink)?;
-        self.write_features(sink)?;
-        let mut content_epochs = Blocks::new(CONTENT_EPOCHS, sink);
-        let salt = self.keeps_content_epochs.then_some(contents::Entry::Salt(self.content_salt));
-        salt.iter().chain(&unwritten_epochs).try_for_each(|entry| content_epochs.put(entry))?;
-        content_epochs.end()?;
-        let mut limits = Blocks::new(USERS, sink);
-        self.users.limits.iter().try_for_each(|entry| limits.put(&entry))?;
-        limits.end()
-    }
-
-    /// Writes the chunk map. Returns the entries of [`CONTENT_EPOCHS`], which saves a second pass over it.
-    fn write_chunks<E>(
-        &self,
-        sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>,
-    ) -> Result<Vec<contents::Entry>, E> {
-        let (mut chunks, mut unwritten_epochs) = (Blocks::new(CHUNKS, sink), Vec::new());
-        for (id, meta) in self.chunks.iter_from(ChunkId(0)) {
-            chunks.put(&(id, ChunkEntry::from(&meta)))?;
-            unwritten_epochs.extend(
-                (meta.unwritten_epochs > 0).then_some(contents::Entry::Unwritten(id, meta.unwritten_epochs)),
-            );
-        }
-        chunks.end().map(|()| unwritten_epochs)
-    }
-
-    /// Writes the sections that are declared only once their feature is in use.
-    fn write_features<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut security = Blocks::new(SECURITY, sink);
-        self.security_entries().try_for_each(|entry| security.put(&entry))?;
-        security.end()?;
-        let mut protection = Blocks::new(PROTECTION, sink);
-        self.ns.protection_entries().try_for_each(|entry| protection.put(&entry))?;
-        protection.end()?;
-        let mut dir_grants = Blocks::new(DIR_GRANTS, sink);
-        self.dir_grants.entries().try_for_each(|entry| dir_grants.put(&entry))?;
-        dir_grants.end()?;
-        let mut storage = Blocks::new(STORAGE, sink);
-        self.storage_entries().try_for_each(|entry| storage.put(&entry))?;
-        storage.end()?;
-        if self.ns.keeps_data_versions {
-            sink(DATA_VERSIONS, &[1])?;
-        }
-        let mut log_mirrors = Blocks::new(LOG_MIRRORS, sink);
-        if !self.servers.log_mirrors().is_empty() {
-            log_mirrors.put(&self.servers.log_mirrors())?;
-        }
-        log_mirrors.end()?;
-        let mut comparison = Blocks::new(COMPARISON, sink);
-        self.comparison.entries().try_for_each(|entry| comparison.put(&entry))?;
-        comparison.end()?;
-        let mut durability = Blocks::new(DURABILITY, sink);
-        self.durability.entries().try_for_each(|entry| durability.put(&entry))?;
-        durability.end()?;
-        let mut reservations = Blocks::new(RESERVATIONS, sink);
-        self.ns.reservations.iter().try_for_each(|entry| reservations.put(&entry))?;
-        reservations.end()
-    }
-
-    fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut group = Blocks::new(GROUP, sink);
-        if self.group != Group::default() {
-            group.put(&self.group)?;
-        }
-        group.end()?;
-        let mut claims = Blocks::new(CLAIMS, sink);
-        for session in self.claims.sessions() {
-            let inos: Vec<Ino> = self.claims.of(session).collect();
-            // A tracked session without claims needs an entry too.
-            for part in inos.chunks(CLAIMS_PER_ENTRY).chain(inos.is_empty().then_some(&[][..])) {
-                claims.put(&(session, part))?;
+        // Collecting these with the chunk map saves a second pass over it.
+        let mut unwritten_epochs = Vec::new();
+        let chunks = self.chunks.iter_from(ChunkId(0)).map(|(id, meta)| {
+            if meta.unwritten_epochs > 0 {
+                unwritten_epochs.push(contents::Entry::Unwritten(id, meta.unwritten_epochs));
             }
-        }
-        claims.end()
+            (id, ChunkEntry::from(&meta))
+        });
+        write_section(sink, CHUNKS, chunks)?;
+        write_section(sink, TOMBSTONES, self.tombstones.iter_from(ChunkId(0)))?;
+        write_section(sink, SESSIONS, self.sessions.iter())?;
+        write_section(sink, SERVERS, self.servers.iter())?;
+        write_section(sink, RUNNING_HASH, [&self.running_hash])?;
+        write_section(sink, POLICY, (self.policy != Thresholds::default()).then_some(&self.policy))?;
+        write_section(sink, MAINTENANCE, &self.servers.maintained)?;
+        write_section(sink, HOT_CHUNKS, self.hot_chunks.iter())?;
+        let refs = |ChunkMeta { others, made_for, .. }| SharedRefs { others, made_for };
+        write_section(sink, SHARED, self.chunks.shared().map(|(id, meta)| (id, refs(meta))))?;
+        write_section(sink, EVENTS, self.events.iter())?;
+        write_section(sink, REMOVED, &self.servers.removed)?;
+        write_section(sink, GROUP, (self.group != Group::default()).then_some(&self.group))?;
+        write_section(sink, CLAIMS, self.claims.sessions().flat_map(|session| self.claim_entries(session)))?;
+        write_section(sink, SECURITY, self.security_entries())?;
+        write_section(sink, PROTECTION, self.ns.protection_entries())?;
+        write_section(sink, DIR_GRANTS, self.dir_grants.entries())?;
+        write_section(sink, STORAGE, self.storage_entries())?;
+        write_section(sink, DATA_VERSIONS, self.ns.keeps_data_versions.then_some(true))?;
+        write_section(sink, LOG_MIRRORS, Some(self.servers.log_mirrors()).filter(|all| !all.is_empty()))?;
+        write_section(sink, COMPARISON, self.comparison.entries())?;
+        write_section(sink, DURABILITY, self.durability.entries())?;
+        write_section(sink, RESERVATIONS, self.ns.reservations.iter())?;
+        let salt = self.keeps_content_epochs.then_some(contents::Entry::Salt(self.content_salt));
+        write_section(sink, CONTENT_EPOCHS, salt.iter().chain(&unwritten_epochs))?;
+        write_section(sink, USERS, self.users.limits.iter())
+    }
+
+    fn claim_entries(&self, session: SessionId) -> Vec<(SessionId, Vec<Ino>)> {
+        let inos: Vec<Ino> = self.claims.of(session).collect();
+        // A tracked session without claims needs an entry too.
+        let parts = inos.chunks(CLAIMS_PER_ENTRY).chain(inos.is_empty().then_some(&[][..]));
+        parts.map(|part| (session, part.to_vec())).collect()
     }
 
     fn write_heads<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -401,16 +296,15 @@ impl State {
         let mut truncations: Vec<(Ino, Origin)> =
             self.truncations.iter().map(|(ino, origin)| (*ino, *origin)).collect();
         loop {
-            let mut head = Blocks::new(HEAD, sink);
-            head.put(&Head {
+            let head = Head {
                 applied: self.applied,
                 cluster: self.cluster,
                 last_session: self.sessions.last(),
                 servers_epoch: self.servers.epoch(),
                 truncations: std::mem::take(&mut truncations),
                 accepted_losses: accepted_losses.by_ref().take(LOSSES_PER_HEAD).collect(),
-            })?;
-            head.end()?;
+            };
+            write_section(sink, HEAD, [head])?;
             if accepted_losses.peek().is_none() {
                 return Ok(());
             }
@@ -429,15 +323,13 @@ impl State {
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-        let written: Result<(), std::convert::Infallible> = self.write(&mut |section, block| {
+        let Ok(()) = self.write::<std::convert::Infallible>(&mut |section, block| {
             for word in [u64::from(section), u64::from(crc32c(block).0), block.len() as u64] {
                 hash = (hash ^ word).wrapping_mul(0x0100_0000_01b3);
             }
             Ok(())
         });
-        match written {
-            Ok(()) => hash,
-        }
+        hash
     }
 }
 
@@ -490,20 +382,15 @@ impl From<ChunkEntry> for ChunkMeta {
             version: entry.version,
             config: entry.config,
             open_num: entry.open_num,
-            unwritten_epochs: 0,
             state: entry.state,
-            layout: Layout::replicated(Members::of(&entry.members)),
             learners: entry.learners,
             leaving: entry.leaving,
             open: entry.open,
             synced: entry.synced,
             written: entry.written,
-            ino: entry.ino,
-            index: entry.index,
             lossy: entry.lossy,
             digest: entry.digest,
-            others: Vec::new(),
-            made_for: None,
+            ..ChunkMeta::new(entry.ino, entry.index, Members::of(&entry.members))
         }
     }
 }
@@ -516,7 +403,7 @@ struct SharedRefs {
 }
 
 /// Decodes a checkpoint from its blocks, which must arrive in order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CheckpointDecoder {
     state: State,
     namespace: NamespaceReader,
@@ -533,44 +420,21 @@ impl CheckpointDecoder {
     /// # Errors
     /// If a section is from a newer build, or a required one is missing.
     pub fn new(sections: &[Section]) -> Result<CheckpointDecoder, CheckpointDecodeError> {
-        for Section { id, version } in sections {
-            if *version != VERSION
-                || !(ALL.contains(id)
-                    || OF_GROUPS.contains(id)
-                    || matches!(
-                        *id,
-                        SECURITY
-                            | PROTECTION
-                            | DIR_GRANTS
-                            | STORAGE
-                            | DATA_VERSIONS
-                            | LOG_MIRRORS
-                            | COMPARISON
-                            | DURABILITY
-                            | RESERVATIONS
-                            | CONTENT_EPOCHS
-                            | USERS
-                    ))
-            {
-                return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
+        let known = || REQUIRED.into_iter().chain(OPTIONAL).chain(FEATURES.map(|(id, _)| id));
+        for &Section { id, version } in sections {
+            if version != VERSION || !known().any(|known| known == id) {
+                return Err(CheckpointDecodeError::Newer { id, version });
             }
         }
-        let mut needed = ALL.into_iter().filter(|id| !OPTIONAL.contains(id));
-        if let Some(missing) = needed.find(|id| !sections.iter().any(|section| section.id == *id)) {
+        let has = |id| sections.iter().any(|section| section.id == id);
+        if let Some(missing) = REQUIRED.into_iter().find(|id| !has(*id)) {
             return Err(CheckpointDecodeError::Missing(missing));
         }
-        let (mut state, namespace) = (State::empty(), NamespaceReader::new());
-        state.ns.reservations.is_used = sections.iter().any(|section| section.id == RESERVATIONS);
-        state.keeps_content_epochs = sections.iter().any(|section| section.id == CONTENT_EPOCHS);
-        state.users.has_begun = sections.iter().any(|section| section.id == USERS);
-        Ok(CheckpointDecoder {
-            state,
-            namespace,
-            protection: Vec::new(),
-            storage: StorageReader::default(),
-            terms: Vec::new(),
-            has_head: false,
-        })
+        let mut decoder = CheckpointDecoder::default();
+        decoder.state.ns.reservations.is_used = has(RESERVATIONS);
+        decoder.state.keeps_content_epochs = has(CONTENT_EPOCHS);
+        decoder.state.users.has_begun = has(USERS);
+        Ok(decoder)
     }
 
     /// Decodes the next block.
@@ -593,50 +457,30 @@ impl CheckpointDecoder {
             }
             NAMESPACE => Ok(self.namespace.block(bytes)?),
             CHUNKS => restore_chunks(&mut state.chunks, bytes),
-            TOMBSTONES => each(section, bytes, |(id, tombstone): (ChunkId, Tombstone)| {
-                state.tombstones.insert(id, tombstone);
-            }),
-            SESSIONS => each(section, bytes, |(id, session): (SessionId, Session)| {
-                state.sessions.restore(id, session);
-            }),
-            SERVERS => each(section, bytes, |server: Server| state.servers.restore(server)),
-            RUNNING_HASH => {
-                each(section, bytes, |running_hash: RunningHash| state.running_hash = running_hash)
-            }
-            POLICY => each(section, bytes, |policy: Thresholds| state.policy = policy),
-            MAINTENANCE => each(section, bytes, |(server, maintenance): (ServerNum, Maintenance)| {
-                state.servers.restore_maintenance(server, maintenance);
-            }),
-            HOT_CHUNKS => each(section, bytes, |chunk: ChunkId| {
-                Arc::make_mut(&mut state.hot_chunks).insert(chunk);
-            }),
-            SHARED => each(section, bytes, |(id, refs): (ChunkId, SharedRefs)| {
+            TOMBSTONES => each(section, bytes, |(id, tombstone)| state.tombstones.insert(id, tombstone)),
+            SESSIONS => each(section, bytes, |(id, session)| state.sessions.restore(id, session)),
+            SERVERS => each(section, bytes, |server| state.servers.restore(server)),
+            RUNNING_HASH => each(section, bytes, |running_hash| state.running_hash = running_hash),
+            POLICY => each(section, bytes, |policy| state.policy = policy),
+            MAINTENANCE => each(section, bytes, |(num, plan)| _ = state.servers.maintained.insert(num, plan)),
+            HOT_CHUNKS => each(section, bytes, |id| _ = Arc::make_mut(&mut state.hot_chunks).insert(id)),
+            SHARED => each(section, bytes, |(id, SharedRefs { others, made_for })| {
                 // A missing chunk leaves dangling references in its files, which `dfs fsck` reports.
                 if state.chunks.contains(id) {
-                    state.chunks.update(id, |meta| {
-                        (meta.others, meta.made_for) = (refs.others, refs.made_for);
-                    });
+                    state.chunks.update(id, |meta| (meta.others, meta.made_for) = (others, made_for));
                 }
             }),
             EVENTS => each(section, bytes, |event| state.add_event(event)),
             GROUP => each(section, bytes, |group: Group| state.group = group),
-            CLAIMS => each(section, bytes, |(session, inos): (SessionId, Vec<Ino>)| {
-                state.claims.track(session, &inos)
-            }),
-            REMOVED => each(section, bytes, |(server, was_draining)| {
-                state.servers.restore_removed(server, was_draining);
-            }),
+            CLAIMS => each(section, bytes, |(id, inos): (_, Vec<Ino>)| state.claims.track(id, &inos)),
+            REMOVED => each(section, bytes, |(num, drained)| _ = state.servers.removed.insert(num, drained)),
             SECURITY => each(section, bytes, |entry| state.restore_security(entry)),
             PROTECTION => {
                 self.protection.push(bytes.to_vec());
                 Ok(())
             }
             DIR_GRANTS => each(section, bytes, |entry| state.dir_grants.restore(entry)),
-            STORAGE => {
-                let mut is_valid = true;
-                each(section, bytes, |entry| is_valid &= self.storage.restore(state, entry).is_some())?;
-                is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(STORAGE))
-            }
+            STORAGE => each_valid(section, bytes, |entry| self.storage.restore(state, entry)),
             DATA_VERSIONS => each(section, bytes, |keeps| state.ns.keeps_data_versions = keeps),
             LOG_MIRRORS => each(section, bytes, |servers| state.servers.set_log_mirrors(servers)),
             COMPARISON => each(section, bytes, |entry| state.comparison.restore(entry)),
@@ -667,11 +511,7 @@ impl CheckpointDecoder {
         (state.ns.keeps_data_versions, state.ns.reservations) = (keeps_data_versions, reservations);
         (state.ns.subtrees, state.ns.settings) = (subtrees, self.storage.settings);
         for block in self.protection {
-            let mut is_valid = true;
-            each(PROTECTION, &block, |entry: ProtectionEntry| {
-                is_valid &= state.ns.restore_protection(entry).is_some()
-            })?;
-            is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(PROTECTION))?;
+            each_valid(PROTECTION, &block, |entry| state.ns.restore_protection(entry))?;
         }
         state.ns.collect_saved_names();
         state.ns.recount();
@@ -689,6 +529,17 @@ fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), CheckpointDec
         }
     })?;
     invalid.map_or(Ok(()), |id| Err(CheckpointDecodeError::Chunk(id)))
+}
+
+/// Like [`each`], and fails afterwards if `take` has returned `None` for an entry.
+fn each_valid<T: DeserializeOwned>(
+    section: u16,
+    bytes: &[u8],
+    mut take: impl FnMut(T) -> Option<()>,
+) -> Result<(), CheckpointDecodeError> {
+    let mut is_valid = true;
+    each(section, bytes, |entry| is_valid &= take(entry).is_some())?;
+    is_valid.ok_or(CheckpointDecodeError::Invalid(section))
 }
 
 /// Reads the entries of a block.

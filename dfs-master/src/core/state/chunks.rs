@@ -449,21 +449,14 @@ impl Chunks {
         let (packed, rest) = Packed::pack(meta);
         self.table.insert(id.0, packed);
         if meta.open != self.open.contains(id.0) {
-            let _ = if meta.open { self.open.insert(id.0, ()) } else { self.open.remove(id.0) };
+            self.open.set(id.0, meta.open.then_some(()));
         }
-        match rest {
-            Some(rest) => self.rest.insert(id.0, rest),
-            None => self.rest.remove(id.0),
-        };
+        self.rest.set(id.0, rest);
     }
 
     fn count(&mut self, id: ChunkId, layout: &Layout, by: i64) {
         for fragment in layout.fragments() {
-            let _ = if by > 0 {
-                self.fragments.insert(fragment.id.0, id)
-            } else {
-                self.fragments.remove(fragment.id.0)
-            };
+            self.fragments.set(fragment.id.0, (by > 0).then_some(id));
         }
         let replicas = Arc::make_mut(&mut self.replicas);
         for server in layout.holders() {

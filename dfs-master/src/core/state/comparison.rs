@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use self::id_ranges::IdRanges;
 use super::State;
 use super::chunks::{ChunkMeta, ChunkSlot, ChunkState};
-use super::command::{Activation, CommandResult};
+use super::command::Activation;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ComparisonCommand {
@@ -85,10 +85,8 @@ impl Conflict {
     fn choose(&mut self, server: ServerNum) {
         let is_undecided = self.is_undecided();
         if !self.disputes.is_empty() {
-            self.losers = self
-                .keepers()
-                .filter(|other| *other != server || (is_undecided && self.losers.contains(other)))
-                .collect();
+            let loses = |other: &ServerNum| *other != server || (is_undecided && self.losers.contains(other));
+            self.losers = self.keepers().filter(loses).collect();
         }
         for dispute in self.disputes.iter_mut().filter(|dispute| dispute.winners.is_empty() || !is_undecided)
         {
@@ -99,7 +97,7 @@ impl Conflict {
 
 #[derive(Clone, Debug, Default)]
 pub struct Comparison {
-    has_begun: bool,
+    pub(super) has_begun: bool,
     uncompared: Arc<IdRanges>,
     /// See [`dfs_proto::admin::ComparisonReport::unverifiable`].
     pub unverifiable: u64,
@@ -125,10 +123,6 @@ pub fn wall_ms(wall: Timespec) -> u64 {
 }
 
 impl Comparison {
-    pub(super) fn has_begun(&self) -> bool {
-        self.has_begun
-    }
-
     /// Returns whether no chunk awaits its first comparison.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -221,7 +215,11 @@ impl State {
         chunks.filter(|chunk| self.chunks.get(*chunk).is_some_and(|meta| self.is_differing(*chunk, &meta)))
     }
 
-    pub(super) fn apply_comparison(&mut self, command: &ComparisonCommand, wall: Timespec) -> CommandResult {
+    pub(super) fn apply_comparison(
+        &mut self,
+        command: &ComparisonCommand,
+        wall: Timespec,
+    ) -> Result<(), Status> {
         let is_recovering = |chunk, version| {
             self.chunks.get(chunk).is_some_and(|meta| meta.state == ChunkState::Recovering(version))
         };
@@ -232,7 +230,7 @@ impl State {
                 (comparison.has_begun, comparison.cursors.periodic_ms) = (true, wall_ms(wall));
                 Arc::make_mut(&mut comparison.uncompared).insert(ChunkId(0)..self.chunks.end());
             }
-            _ if !comparison.has_begun => return CommandResult::Failed(Status::Invalid),
+            _ if !comparison.has_begun => return Err(Status::Invalid),
             ComparisonCommand::Compared(ranges) => {
                 for range in ranges {
                     let is_coded = self.chunks.get(range.start).is_some_and(|meta| meta.is_coded());
@@ -249,20 +247,17 @@ impl State {
             {
                 for (id, dispute) in repaired {
                     // A dispute stays if an operator has chosen another winner meanwhile.
-                    Arc::make_mut(&mut comparison.conflicts)
-                        .entry(*id)
-                        .and_modify(|it| it.disputes.retain(|other| other != dispute));
+                    let conflicts = Arc::make_mut(&mut comparison.conflicts);
+                    conflicts.entry(*id).and_modify(|it| it.disputes.retain(|other| other != dispute));
                 }
                 self.end_content_epoch(activation.chunk);
-                return self.activate(std::slice::from_ref(activation));
+                self.activate(std::slice::from_ref(activation));
             }
             ComparisonCommand::Found(..) | ComparisonCommand::Repair(..) => {
-                return CommandResult::Failed(Status::WrongChunkVersion);
+                return Err(Status::WrongChunkVersion);
             }
             ComparisonCommand::Choose(id, server) => {
-                Arc::make_mut(&mut comparison.conflicts)
-                    .entry(*id)
-                    .and_modify(|conflict| conflict.choose(*server));
+                Arc::make_mut(&mut comparison.conflicts).entry(*id).and_modify(|it| it.choose(*server));
             }
             ComparisonCommand::Release(id) => _ = Arc::make_mut(&mut comparison.conflicts).remove(id),
             ComparisonCommand::Differ(chunk, config) => {
@@ -273,6 +268,6 @@ impl State {
                 differing.insert(*chunk, *config);
             }
         }
-        CommandResult::Done
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
-use dfs_proto::meta::{FileKind, RenameMode};
+use dfs_proto::meta::{Attr, FileKind, RenameMode};
 use dfs_proto::protect::Remover;
 use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
@@ -157,17 +157,17 @@ impl DirGrants {
 }
 
 impl State {
-    pub(super) fn apply_dirs(&mut self, at: At, command: &DirCommand) -> Outcome {
+    pub(super) fn apply_dirs(&mut self, at: At, command: &DirCommand) -> Result<Outcome, Status> {
         // The first flag keeps masters of earlier formats out of the group.
         (self.ns.uses_protection, self.dir_grants.is_used) = (true, true);
-        match command {
+        let result = match command {
             DirCommand::Grant { session, dir } => {
                 let is_free = self.dir_grants.holder(*dir).is_none_or(|holder| holder == *session);
                 if !is_free || self.ns.live_dir(*dir).is_err() || self.sessions.get(*session).is_none() {
-                    return Outcome::of(CommandResult::Failed(Status::Busy));
+                    return Err(Status::Busy);
                 }
                 self.dir_grants.insert(*dir, *session);
-                Outcome::of(CommandResult::Done)
+                CommandResult::Done
             }
             DirCommand::Batch { session, steps } => {
                 let mut results =
@@ -176,56 +176,53 @@ impl State {
                 if refused.is_some() {
                     self.dir_grants.end_session(*session);
                 }
-                Outcome::of(CommandResult::Applied { refused })
+                CommandResult::Applied { refused }
             }
-            DirCommand::Resolve { ino, is_forced } => self.resolve_size(at, *ino, *is_forced),
-            DirCommand::Stage { stage, first } => self.stage_reserved(at, stage, first.as_ref()),
+            DirCommand::Resolve { ino, is_forced } => return self.resolve_size(at, *ino, *is_forced),
+            DirCommand::Stage { stage, first } => {
+                CommandResult::Attr(self.stage_reserved(stage, first.as_ref())?)
+            }
             DirCommand::StageBatch { stage, firsts } => {
                 let mut inos = Vec::new();
                 for first in firsts {
-                    let outcome = self.stage_reserved(at, stage, first.as_ref());
-                    match outcome.result {
-                        CommandResult::Attr(attr) => inos.push(attr.ino),
-                        _ if inos.is_empty() => return outcome,
-                        _ => break,
+                    match self.stage_reserved(stage, first.as_ref()) {
+                        Ok(attr) => inos.push(attr.ino),
+                        Err(status) if inos.is_empty() => return Err(status),
+                        Err(_) => break,
                     }
                 }
-                Outcome::of(CommandResult::Staged(inos))
+                CommandResult::Staged(inos)
             }
-        }
+        };
+        Ok(Outcome::of(result))
     }
 
-    fn stage_reserved(&mut self, at: At, stage: &ops::Stage, first: Option<&NewChunk>) -> Outcome {
+    fn stage_reserved(&mut self, stage: &ops::Stage, first: Option<&NewChunk>) -> Result<Attr, Status> {
         self.ns.reservations.is_used = true;
-        let outcome = self.stage(at, stage, first);
-        if let CommandResult::Attr(attr) = &outcome.result {
-            let quotas = self.ns.quotas_on(stage.parent, attr.uid, attr.gid).collect();
-            self.ns.reservations.insert(attr.ino, quotas);
-        }
-        outcome
+        let attr = self.stage(stage, first)?;
+        let quotas = self.ns.quotas_on(stage.parent, attr.uid, attr.gid).collect();
+        self.ns.reservations.insert(attr.ino, quotas);
+        Ok(attr)
     }
 
     fn apply_step(&mut self, at: At, session: SessionId, step: &Step) -> Result<(), Status> {
         self.check_granted(session, step)?;
         let trash_id = self.ns.trash.clock.next_id;
-        let (outcome, remover) = match step {
-            Step::Bind(op) => (self.apply_ns(at, &NsCommand::Bind(op.clone())), None),
-            Step::Unlink(op, remover) => (self.apply_ns(at, &NsCommand::Unlink(op.clone())), *remover),
-            Step::Rmdir(op, remover) => (self.apply_ns(at, &NsCommand::Rmdir(op.clone())), *remover),
-            Step::Rename(op) => (self.apply_ns(at, &NsCommand::Rename(op.clone())), None),
-            Step::Setattr(op) => (self.apply_ns(at, &NsCommand::Setattr(op.clone())), None),
-            Step::Setxattr(op) => (self.apply_ns(at, &NsCommand::Setxattr(op.clone())), None),
-            Step::Removexattr(op) => (self.apply_ns(at, &NsCommand::Removexattr(op.clone())), None),
+        let outcome = match step {
+            Step::Bind(op) => self.apply_ns(at, &NsCommand::Bind(op.clone()))?,
+            Step::Unlink(op, _) => self.apply_ns(at, &NsCommand::Unlink(op.clone()))?,
+            Step::Rmdir(op, _) => self.apply_ns(at, &NsCommand::Rmdir(op.clone()))?,
+            Step::Rename(op) => self.apply_ns(at, &NsCommand::Rename(op.clone()))?,
+            Step::Setattr(op) => self.apply_ns(at, &NsCommand::Setattr(op.clone()))?,
+            Step::Setxattr(op) => self.apply_ns(at, &NsCommand::Setxattr(op.clone()))?,
+            Step::Removexattr(op) => self.apply_ns(at, &NsCommand::Removexattr(op.clone()))?,
             Step::Commit(op) => {
                 self.dir_grants.end_pending(op.ino);
-                (self.commit_size(at, op.clone())?, None)
+                self.commit_size(at, op.clone())?
             }
-            Step::Expect { ino, chunk, size, digest } => {
-                let dir = self.ns.inode(*ino)?.parent;
-                self.expect_size(
-                    *ino,
-                    PendingSize { session, dir, chunk: *chunk, size: *size, digest: *digest },
-                );
+            &Step::Expect { ino, chunk, size, digest } => {
+                let dir = self.ns.inode(ino)?.parent;
+                self.expect_size(ino, PendingSize { session, dir, chunk, size, digest });
                 return Ok(());
             }
             Step::Return(dir) => {
@@ -236,13 +233,12 @@ impl State {
             }
         };
         assert!(outcome.dropped.is_empty(), "{step:?} dropped a chunk");
-        match (step, outcome.result) {
-            (_, CommandResult::Failed(status)) => return Err(status),
-            (Step::Bind(op), _) if op.kind == FileKind::Dir => self.dir_grants.insert(op.ino, session),
+        match *step {
+            Step::Bind(ops::Bind { ino, kind: FileKind::Dir, .. }) => self.dir_grants.insert(ino, session),
+            Step::Unlink(_, Some(remover)) | Step::Rmdir(_, Some(remover)) => {
+                self.ns.trash.set_remover(trash_id, remover);
+            }
             _ => {}
-        }
-        if let Some(remover) = remover {
-            self.ns.trash.set_remover(trash_id, remover);
         }
         Ok(())
     }
@@ -252,7 +248,7 @@ impl State {
         if commit.mtime.is_none() {
             commit.now = self.ns.inode(commit.ino)?.ctime;
         }
-        Ok(self.commit(at, &CommitFile { commit, synced: Vec::new(), unused: Vec::new(), set: None }))
+        self.commit(at, &CommitFile { commit, synced: Vec::new(), unused: Vec::new(), set: None })
     }
 
     /// Fails with `NotPermitted` unless the session's grants cover everything that the step changes.
@@ -268,8 +264,7 @@ impl State {
             |dir, name: &[u8]| holds(dir) && self.ns.child(dir, name).is_none_or(|(ino, _)| covers(ino));
         let is_granted = match step {
             Step::Bind(op) => holds(op.parent) && (op.kind != FileKind::Dir || self.ns.may_deepen(op.parent)),
-            Step::Unlink(op, _) => covers_entry(op.parent, &op.name),
-            Step::Rmdir(op, _) => covers_entry(op.parent, &op.name),
+            Step::Unlink(op, _) | Step::Rmdir(op, _) => covers_entry(op.parent, &op.name),
             Step::Rename(op) => {
                 let moves_dir =
                     self.ns.child(op.parent, &op.name).is_some_and(|(_, kind)| kind == FileKind::Dir);

@@ -15,9 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::adoption::Adoption;
-use super::apply::{At, Outcome};
+use super::apply::At;
 use super::chunks::ChunkMeta;
-use super::command::CommandResult;
 use super::table::CowTable;
 
 /// A half-open range of a chunk that may not hold the data that was written there. Checkpoints store this type.
@@ -35,7 +34,7 @@ pub type Connections = BTreeSet<(Ino, SessionId)>;
 #[derive(Clone, Debug, Default)]
 pub struct Durability {
     /// Nothing is tracked before [`DurabilityCommand::Begin`], so that the logs of earlier releases replay unchanged.
-    has_begun: bool,
+    pub(super) has_begun: bool,
     /// For each open chunk whose file has grown over unsynced data, the offset at which that data begins.
     unsynced: CowTable<u32>,
     losses: CowTable<Loss>,
@@ -85,10 +84,6 @@ pub(super) enum Entry {
 }
 
 impl Durability {
-    pub(super) fn has_begun(&self) -> bool {
-        self.has_begun
-    }
-
     /// Returns whether the chunk's file has grown over data that is not known to be synced.
     #[must_use]
     pub fn is_unsynced(&self, chunk: ChunkId) -> bool {
@@ -209,10 +204,15 @@ impl Durability {
 }
 
 impl State {
-    pub(super) fn apply_durability(&mut self, at: At, command: &DurabilityCommand) -> Outcome {
+    /// Returns the chunks and fragments that have received tombstones.
+    pub(super) fn apply_durability(
+        &mut self,
+        at: At,
+        command: &DurabilityCommand,
+    ) -> Result<Vec<ChunkId>, Status> {
         match command {
             DurabilityCommand::Begin => self.durability.has_begun = true,
-            _ if !self.durability.has_begun => return Outcome::of(CommandResult::Failed(Status::Invalid)),
+            _ if !self.durability.has_begun => return Err(Status::Invalid),
             DurabilityCommand::SyncedUpTo { chunks, size } => {
                 for chunk in chunks {
                     let Some(meta) = self.chunks.get(*chunk).filter(|meta| meta.open) else { continue };
@@ -238,7 +238,7 @@ impl State {
             }
             DurabilityCommand::Adopt(adoption) => return self.adopt_copy(at, adoption),
         }
-        Outcome::of(CommandResult::Done)
+        Ok(Vec::new())
     }
 
     /// Returns the position of a file offset in the chunk, limited to its ends.

@@ -12,7 +12,6 @@ use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::command::CommandResult;
 
 /// A full group, and two learners that wait to replace voters.
 pub const MASTERS_MAX: usize = VOTERS_MAX + 2;
@@ -141,10 +140,7 @@ impl Group {
 
     #[must_use]
     pub fn addresses(&self) -> Vec<MasterAddr> {
-        self.masters
-            .iter()
-            .map(|(id, master)| MasterAddr { id: *id, address: master.address.clone() })
-            .collect()
+        self.masters.iter().map(|(id, it)| MasterAddr { id: *id, address: it.address.clone() }).collect()
     }
 
     #[must_use]
@@ -171,24 +167,22 @@ impl Group {
         Group { former, detached: true, evicted: self.evicted.clone(), ..Group::default() }
     }
 
-    fn add(&mut self, master: &Master) -> CommandResult {
+    fn add(&mut self, master: &Master) -> Result<(), Status> {
         if self.joined_with(master.token).is_some() {
-            return CommandResult::Done;
+            return Ok(());
         }
-        if !self.is_formed()
-            || self.masters.len() >= MASTERS_MAX
-            || self.at_address(&master.address).is_some()
-        {
-            return CommandResult::Failed(Status::Exists);
+        let has_space = self.is_formed() && self.masters.len() < MASTERS_MAX;
+        if !has_space || self.at_address(&master.address).is_some() {
+            return Err(Status::Exists);
         }
         self.last = NodeId(self.last.0 + 1);
         self.masters.insert(self.last, master.clone());
-        CommandResult::Done
+        Ok(())
     }
 }
 
 impl State {
-    pub(super) fn apply_group(&mut self, command: &GroupCommand) -> CommandResult {
+    pub(super) fn apply_group(&mut self, command: &GroupCommand) -> Result<(), Status> {
         let group = &mut self.group;
         match command {
             GroupCommand::Form { .. } if group.is_formed() => {}
@@ -229,13 +223,13 @@ impl State {
                 self.claims.track(*session, inos);
             }
             GroupCommand::Evict { .. } | GroupCommand::TrackClaims { .. } => {
-                return CommandResult::Failed(Status::NoSession);
+                return Err(Status::NoSession);
             }
             GroupCommand::Claim { session, ino } => self.claims.add(*session, *ino),
             GroupCommand::ReleaseClaims { claims } => {
                 claims.iter().for_each(|(session, ino)| self.claims.release(*session, *ino));
             }
         }
-        CommandResult::Done
+        Ok(())
     }
 }

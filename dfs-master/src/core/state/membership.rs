@@ -18,12 +18,10 @@ use dfs_proto::status::Status;
 use super::State;
 use super::apply::At;
 use super::chunks::{ChunkMeta, ChunkState, Layout, MEMBERS_MAX, Members};
-use super::command::{
-    AcceptDataLoss, Activation, CommandResult, FinalizedChunk, LearnerChange, MemberRemoval,
-};
+use super::command::{AcceptDataLoss, Activation, FinalizedChunk, LearnerChange, MemberRemoval};
 
 impl State {
-    pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) -> CommandResult {
+    pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) {
         for (chunk, version) in chunks {
             let Some(meta) = self.chunks.get(*chunk).filter(|meta| !meta.is_coded()) else { continue };
             if *version > meta.fence() || planted!(SameVersion) {
@@ -37,10 +35,9 @@ impl State {
                 });
             }
         }
-        CommandResult::Done
     }
 
-    pub(super) fn activate(&mut self, chunks: &[Activation]) -> CommandResult {
+    pub(super) fn activate(&mut self, chunks: &[Activation]) {
         for new in chunks {
             let Some(meta) = self.chunks.get(new.chunk) else { continue };
             if meta.state != ChunkState::Recovering(new.version) {
@@ -65,10 +62,9 @@ impl State {
             });
             self.unmark_hot_unless_above_goal(chunk);
         }
-        CommandResult::Done
     }
 
-    pub(super) fn finalize(&mut self, chunks: &[FinalizedChunk]) -> CommandResult {
+    pub(super) fn finalize(&mut self, chunks: &[FinalizedChunk]) {
         for done in chunks {
             let Some(meta) = self.chunks.get(done.chunk) else { continue };
             if meta.can_finalize_at(done.version, done.open_num) {
@@ -82,14 +78,13 @@ impl State {
                 });
             }
         }
-        CommandResult::Done
     }
 
-    pub(super) fn reopen(&mut self, chunk: ChunkId, open_num: OpenNum) -> CommandResult {
-        let Some(meta) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
+    pub(super) fn reopen(&mut self, chunk: ChunkId, open_num: OpenNum) -> Result<(), Status> {
+        let meta = self.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if self.is_immutable(chunk, &meta) {
             // The chunk became immutable after the leader's check.
-            return CommandResult::Failed(Status::Recovering);
+            return Err(Status::Recovering);
         }
         if open_num > meta.open_num {
             self.chunks.update(chunk, |meta| {
@@ -101,16 +96,16 @@ impl State {
             // Writes may now fill its holes, so the block count is obsolete.
             self.ns.set_block_count(meta.ino, meta.index, None);
         }
-        CommandResult::Done
+        Ok(())
     }
 
     /// Replaces a chunk's members on an operator's order. This is the only membership change without a preceding fence
     /// or a base replica. The former members serve nothing under the next version.
-    pub(super) fn accept_data_loss(&mut self, at: At, order: &AcceptDataLoss) -> CommandResult {
+    pub(super) fn accept_data_loss(&mut self, at: At, order: &AcceptDataLoss) -> Result<(), Status> {
         let chunk = order.chunk;
-        let Some(old) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
+        let old = self.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if (old.fence(), old.config) != (order.version, order.config) {
-            return CommandResult::Failed(Status::WrongChunkVersion);
+            return Err(Status::WrongChunkVersion);
         }
         assert!(!order.members.is_empty(), "{chunk} is left without a member");
         let generation = self.cluster.map(|cluster| cluster.generation).unwrap_or_default();
@@ -139,46 +134,40 @@ impl State {
         kept.extend(before.filter(|server| !order.members.contains(server)));
         kept.sort_unstable();
         kept.dedup();
-        CommandResult::Done
+        Ok(())
     }
 
     /// Adds learners to chunks that have fewer than `most` and no other change in progress.
-    pub(super) fn add_learners(&mut self, learners: &[LearnerChange], most: usize) -> CommandResult {
+    pub(super) fn add_learners(&mut self, learners: &[LearnerChange], most: usize) {
         for LearnerChange { chunk, server } in learners {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
             let has_capacity = meta.layout.replicas().len() + meta.learners.len() < MEMBERS_MAX;
             let quiet =
                 meta.is_active() && !meta.is_coded() && meta.learners.len() < most && meta.leaving.is_none();
-            if quiet
-                && !meta.layout.replicas().contains(*server)
-                && !meta.learners.contains(server)
-                && has_capacity
-            {
+            let is_new = !meta.layout.replicas().contains(*server) && !meta.learners.contains(server);
+            if quiet && is_new && has_capacity {
                 self.chunks.update(*chunk, |meta| meta.learners.push(*server));
             }
         }
-        CommandResult::Done
     }
 
-    pub(super) fn drop_learners(&mut self, learners: &[LearnerChange]) -> CommandResult {
+    pub(super) fn drop_learners(&mut self, learners: &[LearnerChange]) {
         for LearnerChange { chunk, server } in learners {
             if self.chunks.get(*chunk).is_some_and(|meta| meta.learners.contains(server)) {
                 self.chunks.update(*chunk, |meta| meta.learners.retain(|learner| learner != server));
                 self.unmark_hot_unless_above_goal(*chunk);
             }
         }
-        CommandResult::Done
     }
 
     /// Adds learners to hot chunks, and marks those chunks as hot.
-    pub(super) fn raise(&mut self, learners: &[LearnerChange], most: usize) -> CommandResult {
-        let result = self.add_learners(learners, most);
+    pub(super) fn raise(&mut self, learners: &[LearnerChange], most: usize) {
+        self.add_learners(learners, most);
         for LearnerChange { chunk, server } in learners {
             if self.chunks.get(*chunk).is_some_and(|meta| meta.learners.contains(server)) {
                 Arc::make_mut(&mut self.hot_chunks).insert(*chunk);
             }
         }
-        result
     }
 
     /// Unmarks a hot chunk that has lost a member or learner, unless it is still above its goal.
@@ -202,12 +191,10 @@ impl State {
         version: ChunkVersion,
         config: ConfigNum,
         server: ServerNum,
-    ) -> CommandResult {
-        let Some(meta) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
-        let expected = meta.is_active() && meta.version == version && meta.config == config;
-        if !expected || !meta.learners.contains(&server) {
-            return CommandResult::Failed(Status::NoChunk);
-        }
+    ) -> Result<(), Status> {
+        let meta = self.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        let is_expected = meta.is_active() && meta.version == version && meta.config == config;
+        (is_expected && meta.learners.contains(&server)).ok_or(Status::NoChunk)?;
         self.chunks.update(chunk, |meta| {
             let before = meta.layout.replicas().len();
             meta.learners.retain(|learner| *learner != server);
@@ -216,11 +203,11 @@ impl State {
             meta.reopen(self.keeps_content_epochs);
             assert!(meta.layout.replicas().len() > before, "I15: {chunk} loses members by a planned change");
         });
-        CommandResult::Done
+        Ok(())
     }
 
     /// Marks members for removal. The choice is logged, so the next leader continues with the same members.
-    pub(super) fn begin_removals(&mut self, leaving: &[MemberRemoval]) -> CommandResult {
+    pub(super) fn begin_removals(&mut self, leaving: &[MemberRemoval]) {
         for removal in leaving {
             let Some(meta) = self.chunks.get(removal.chunk) else { continue };
             let quiet = meta.learners.is_empty() && meta.leaving.is_none();
@@ -228,33 +215,26 @@ impl State {
                 self.chunks.update(removal.chunk, |meta| meta.leaving = Some(removal.server));
             }
         }
-        CommandResult::Done
     }
 
-    pub(super) fn finish_removals(&mut self, left: &[MemberRemoval]) -> CommandResult {
+    pub(super) fn finish_removals(&mut self, left: &[MemberRemoval]) {
         for removal in left {
             let Some(meta) = self.chunks.get(removal.chunk) else { continue };
-            if meta.leaving != Some(removal.server) || !self.can_remove(&meta, removal) {
-                continue;
+            if meta.leaving == Some(removal.server) && self.can_remove(&meta, removal) {
+                self.remove_member(removal);
             }
-            self.remove_member(removal);
         }
-        CommandResult::Done
     }
 
-    pub(super) fn dismiss(&mut self, removal: &MemberRemoval) -> CommandResult {
+    pub(super) fn dismiss(&mut self, removal: &MemberRemoval) -> Result<(), Status> {
         let MemberRemoval { chunk, version, config, server } = *removal;
         let as_seen =
             |meta: &ChunkMeta| (meta.state, meta.config) == (ChunkState::Recovering(version), config);
-        let Some(meta) = self.chunks.get(chunk).filter(as_seen) else {
-            return CommandResult::Failed(Status::WrongChunkVersion);
-        };
-        assert!(
-            meta.layout.replicas().iter().any(|member| member != server),
-            "I14: {chunk} is left without a member"
-        );
+        let meta = self.chunks.get(chunk).filter(as_seen).ok_or(Status::WrongChunkVersion)?;
+        let has_other = meta.layout.replicas().iter().any(|member| member != server);
+        assert!(has_other, "I14: {chunk} is left without a member");
         self.remove_member(removal);
-        CommandResult::Done
+        Ok(())
     }
 
     fn remove_member(&mut self, removal: &MemberRemoval) {

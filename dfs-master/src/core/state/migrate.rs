@@ -28,8 +28,8 @@ const STEPS: [Step; 6] = [
     ),
     (|| Command::Protect(ProtectCommand::KeepDataVersions), |state| state.ns.keeps_data_versions),
     // The chunks that exist at this record await their first comparison.
-    (|| Command::Comparison(ComparisonCommand::Begin), |state| state.comparison.has_begun()),
-    (|| Command::Durability(DurabilityCommand::Begin), |state| state.durability.has_begun()),
+    (|| Command::Comparison(ComparisonCommand::Begin), |state| state.comparison.has_begun),
+    (|| Command::Durability(DurabilityCommand::Begin), |state| state.durability.has_begun),
     (|| Command::KeepContentEpochs, |state| state.keeps_content_epochs),
     (|| Command::Users(UsersCommand::Begin), |state| state.users.has_begun),
 ];

@@ -75,7 +75,6 @@ pub use uploads::BYTES_PER_PART;
 
 pub(crate) use acl::{AclKind, set_acl};
 pub(crate) use authority::Guarded;
-pub(crate) use checkpoint::ProtectionEntry;
 pub(crate) use creators::{Held, Holdings, assign};
 pub(crate) use directory::{Directory, NameEntry};
 pub(crate) use footprint::ROW_BYTES;
@@ -86,7 +85,7 @@ pub(crate) use keys::PAGE_VALUES_MAX;
 pub(crate) use quotas::Growth;
 pub(crate) use read::check_name;
 pub(crate) use snapshots::{snapshots_dir, without_monthly};
-pub(crate) use time::{check_time, to_ns};
+pub(crate) use time::{check_time, check_times, resolve_time, to_ns};
 pub(crate) use trash::Removal;
 pub(crate) use uploads::Payer;
 pub(crate) use usage::Totals;
@@ -139,7 +138,8 @@ pub struct Namespace {
     pub(crate) reservations: Reservations,
     /// `None` unless this master keeps an audit log. It is not stored.
     pub(crate) audit: Option<audit::Audit>,
-    /// This field and those below are stored in the checkpoint's protection section.
+    /// Whether any record of format 7 was applied. Only then does a checkpoint have the protection section, which stores this
+    /// field and those below.
     pub(crate) uses_protection: bool,
     pub(crate) quotas: Arc<BTreeMap<Subject, Limit>>,
     pub(crate) trash: Trash,
@@ -264,6 +264,11 @@ impl Namespace {
         self.intents.get(&ino)
     }
 
+    /// Fails with `Recovering` while the file is being truncated.
+    pub(crate) fn check_no_intent(&self, ino: Ino) -> Result<(), Status> {
+        if self.intents.contains_key(&ino) { Err(Status::Recovering) } else { Ok(()) }
+    }
+
     /// Returns a live inode or one in a snapshot.
     pub(crate) fn inode(&self, ino: Ino) -> Result<Inode, Status> {
         if ino.is_in_snapshot() { self.snapshot_inode(ino) } else { self.inodes.get(ino) }
@@ -278,12 +283,17 @@ impl Namespace {
         }
     }
 
+    /// Updates a directory's times after a change of its entries, and its link count if it has gained or lost a subdirectory.
+    pub(crate) fn touch_dir(&mut self, dir: Ino, now: Timespec, gained: bool, lost: bool) {
+        self.update(dir, |dir| {
+            (dir.mtime, dir.ctime) = (now, now);
+            dir.nlink = (dir.nlink + u32::from(gained)).saturating_sub(lost.into());
+        });
+    }
+
     /// Changes a directory's entries without regard to snapshots. Commands use [`Namespace::edit_entry`].
     pub(crate) fn entries_mut(&mut self, dir: Ino, change: impl FnOnce(&mut Directory)) {
-        if !self.directories.contains(dir.0) {
-            self.directories.insert(dir.0, Directory::default());
-        }
-        let Some(entries) = self.directories.get_mut(dir.0) else { return };
+        let entries = self.directories.get_or_default(dir.0);
         change(entries);
         if entries.is_empty() {
             self.directories.remove(dir.0);

@@ -1,7 +1,7 @@
 //! Namespace mutations: the logged commands and their results.
 //!
-//! Each command has one file with its fields, validation and effect. A command carries every input that its effect
-//! depends on (the time, the caller), so applying it to equal namespaces gives equal namespaces.
+//! Each kind of change has one file with its commands' fields, validation and effect. A command carries every input
+//! that its effect depends on (the time, the caller), so applying it to equal namespaces gives equal namespaces.
 //!
 //! Invariant: no command panics, and a rejected command changes nothing.
 //!
@@ -17,20 +17,15 @@ mod flags;
 mod free;
 mod goal;
 mod link;
-mod mkdir;
-mod mknod;
 mod node;
 mod publish;
 mod removal;
 mod rename;
-mod rmdir;
 mod setattr;
 mod share;
-mod symlink;
 mod truncate;
 mod undelete;
 mod unlink;
-mod unnamed;
 mod whiteout;
 mod xattr;
 
@@ -43,23 +38,18 @@ pub use bind::Bind;
 pub use chunk::{ClearChunk, SetChunk};
 pub use commit::Commit;
 pub use copy::{CopyStep, Owner, RESTORE_HEADROOM};
-pub use create::Create;
+pub use create::{Create, CreateUnnamed, Mkdir, Mknod, Symlink};
 pub use free::FreeInodes;
 pub use goal::SetGoal;
 pub use link::Link;
-pub use mkdir::Mkdir;
-pub use mknod::Mknod;
 pub use publish::{Condition, Publish, Stage};
 pub use rename::Rename;
-pub use rmdir::Rmdir;
 pub use setattr::Setattr;
 pub use share::Share;
-pub use symlink::Symlink;
 pub use truncate::{
     Boundary, Intent, Trim, Truncate, TruncateBy, TruncateFinal, TruncateIntent, TruncateStep,
 };
-pub use unlink::{Unlink, UnlinkIf};
-pub use unnamed::CreateUnnamed;
+pub use unlink::{Rmdir, Unlink, UnlinkIf};
 pub use xattr::{Removexattr, Setxattr};
 
 use super::namespace::Namespace;
@@ -113,6 +103,14 @@ pub enum NsOutcome {
     Intended(Boundary),
     /// ClearChunk, FreeInodes: the inodes that are gone and the chunks that no longer belong to any.
     Freed { inos: Vec<Ino>, dropped: Vec<ChunkId> },
+}
+
+impl NsOutcome {
+    /// Returns the attributes from a command that always results in them.
+    pub(super) fn into_attr(self) -> Attr {
+        let NsOutcome::Attr(attr) = self else { unreachable!("expected attributes, but got {self:?}") };
+        attr
+    }
 }
 
 impl NsCommand {
@@ -185,10 +183,10 @@ impl Namespace {
     pub(crate) fn check_without_quotas(&self, command: &NsCommand) -> Result<(), Status> {
         self.check_boundaries(command)?;
         match command {
-            NsCommand::Create(op) => op.check(self),
-            NsCommand::Mkdir(op) => op.check(self),
-            NsCommand::Mknod(op) => op.check(self),
-            NsCommand::Symlink(op) => op.check(self),
+            NsCommand::Create(op) => op.node().check(self).map(drop),
+            NsCommand::Mkdir(op) => op.node().check(self).map(drop),
+            NsCommand::Mknod(op) => op.node()?.check(self).map(drop),
+            NsCommand::Symlink(op) => op.node()?.check(self).map(drop),
             NsCommand::CreateUnnamed(op) => op.check(self).map(drop),
             NsCommand::Stage(op) => op.check(self).map(drop),
             NsCommand::Publish(op) => op.check(self).map(drop),
@@ -198,7 +196,7 @@ impl Namespace {
             NsCommand::RenameWhiteout(op) => whiteout::check(op, self).map(drop),
             NsCommand::Unlink(op) => op.check(self).map(drop),
             NsCommand::UnlinkIf(op, condition) => condition.check(op, self),
-            NsCommand::Rmdir(op) => op.check(self).map(drop),
+            NsCommand::Rmdir(op) => op.check_dir(self).map(drop),
             NsCommand::Rename(op) => op.check(self).map(drop),
             NsCommand::Setattr(op) => op.check(self).map(drop),
             NsCommand::Truncate(op) => op.check(self).map(drop),
@@ -268,9 +266,9 @@ impl Namespace {
 
     fn execute(&mut self, command: &NsCommand) -> Result<NsOutcome, Status> {
         match command {
-            NsCommand::Create(op) => op.apply(self).map(NsOutcome::Attr),
-            NsCommand::Mkdir(op) => op.apply(self).map(NsOutcome::Attr),
-            NsCommand::Mknod(op) => op.apply(self).map(NsOutcome::Attr),
+            NsCommand::Create(op) => op.node().apply(self).map(NsOutcome::Attr),
+            NsCommand::Mkdir(op) => op.node().apply(self).map(NsOutcome::Attr),
+            NsCommand::Mknod(op) => op.node()?.apply(self).map(NsOutcome::Attr),
             NsCommand::Symlink(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::CreateUnnamed(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Stage(op) => op.apply(self).map(NsOutcome::Attr),
@@ -279,9 +277,12 @@ impl Namespace {
             NsCommand::Link(op) => op.apply(self, false).map(NsOutcome::Attr),
             NsCommand::LinkUnnamed(op) => op.apply(self, true).map(NsOutcome::Attr),
             NsCommand::RenameWhiteout(op) => whiteout::apply(op, self).map(NsOutcome::Renamed),
-            NsCommand::Unlink(op) => op.apply(self).map(NsOutcome::Removed),
-            NsCommand::UnlinkIf(op, condition) => condition.apply(op, self).map(NsOutcome::Removed),
-            NsCommand::Rmdir(op) => op.apply(self).map(NsOutcome::Removed),
+            NsCommand::Unlink(op) => Ok(op.remove(op.check(self)?, self)),
+            NsCommand::UnlinkIf(op, condition) => {
+                condition.check(op, self)?;
+                Ok(op.remove(op.check(self)?, self))
+            }
+            NsCommand::Rmdir(op) => Ok(op.remove(op.check_dir(self)?, self)),
             NsCommand::Rename(op) => op.apply(self).map(NsOutcome::Renamed),
             NsCommand::Setattr(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Truncate(op) => op.apply(self),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::planted;
+use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +18,7 @@ use super::apply::{At, Outcome};
 use super::command::CommandResult;
 use super::dir_grants::DirGrants;
 use super::ops::{self, ClearChunk, NsCommand};
+use super::table::set_entry;
 
 /// The size that an empty file gets if its first chunk has this digest. Checkpoints store this type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -47,8 +49,8 @@ impl DirGrants {
         self.pending.keys().filter_map(|ino| Some((*ino, self.unconfirmed(*ino)?)))
     }
 
-    pub(super) fn end_pending(&mut self, ino: Ino) -> Option<PendingSize> {
-        if self.pending.contains_key(&ino) { Arc::make_mut(&mut self.pending).remove(&ino) } else { None }
+    pub(super) fn end_pending(&mut self, ino: Ino) {
+        set_entry(&mut self.pending, ino, None);
     }
 }
 
@@ -70,8 +72,8 @@ impl State {
     /// Commits a pending size if its chunk has the expected data, and otherwise leaves the file empty.
     ///
     /// A forced decision also commits. The close may have returned, so reads must fail rather than find an empty file.
-    pub(super) fn resolve_size(&mut self, at: At, ino: Ino, is_forced: bool) -> Outcome {
-        let done = Outcome::of(CommandResult::Done);
+    pub(super) fn resolve_size(&mut self, at: At, ino: Ino, is_forced: bool) -> Result<Outcome, Status> {
+        let done = Ok(Outcome::of(CommandResult::Done));
         let Some(pending) = self.dir_grants.unconfirmed(ino).copied() else { return done };
         let meta = self.chunks.get(pending.chunk).filter(|_| self.awaits_size(ino, &pending));
         if meta.as_ref().is_some_and(|meta| meta.open) && !is_forced {
@@ -81,11 +83,9 @@ impl State {
         let (Some(meta), Ok(inode)) = (meta, self.ns.inode(ino)) else { return done };
         if meta.open || meta.digest == pending.digest || planted!(PendingSizeUnchecked) {
             let commit = ops::Commit::of_size(ino, inode.size_epoch, Some(pending.size), inode.ctime);
-            return self.commit_size(at, commit).unwrap_or(done);
+            return self.commit_size(at, commit);
         }
-        self.apply_ns(
-            at,
-            &NsCommand::ClearChunk(ClearChunk { ino, index: ChunkIndex(0), chunk: pending.chunk }),
-        )
+        let clear = ClearChunk { ino, index: ChunkIndex(0), chunk: pending.chunk };
+        self.apply_ns(at, &NsCommand::ClearChunk(clear))
     }
 }

@@ -247,17 +247,8 @@ impl State {
         let (id, name, next_ino) = (self.ns.snapshots.take_id(), new.name.clone(), self.ns.next_ino);
         let unresponsive = new.unresponsive.clone();
         assign(&mut self.ns.creators.snapshots, (root, id), uid);
-        self.ns.snapshots.insert(Snapshot {
-            id,
-            root,
-            name,
-            kind,
-            created,
-            next_ino,
-            token,
-            usage,
-            unresponsive,
-        });
+        let snapshot = Snapshot { id, root, name, kind, created, next_ino, token, usage, unresponsive };
+        self.ns.snapshots.insert(snapshot);
         self.ns.audit(|ns| ns.describe_snapshot("snapshot-create", id));
         Ok(())
     }
@@ -329,13 +320,10 @@ impl State {
         meta: &'a ChunkMeta,
     ) -> impl Iterator<Item = ChunkSlot> + 'a {
         meta.slots().filter_map(move |slot| {
-            let is_live = self.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
-            let ino = if is_live {
-                slot.ino
-            } else {
-                self.ns.numbers_holding(slot.ino, slot.index, chunk).pop()?
-            };
-            Some(ChunkSlot { ino, ..slot })
+            if self.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk)) {
+                return Some(slot);
+            }
+            Some(ChunkSlot { ino: self.ns.numbers_holding(slot.ino, slot.index, chunk).pop()?, ..slot })
         })
     }
 }

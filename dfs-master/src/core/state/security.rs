@@ -49,16 +49,8 @@ pub struct Principal {
 
 impl Principal {
     fn new(role: PrincipalRole, name: String, limits: Limits, now_s: i64) -> Principal {
-        Principal {
-            role,
-            name,
-            limits,
-            generation: 1,
-            certified: 1,
-            created_s: now_s,
-            renewed_s: now_s,
-            revoked: false,
-        }
+        let (created_s, renewed_s) = (now_s, now_s);
+        Principal { role, name, limits, generation: 1, certified: 1, created_s, renewed_s, revoked: false }
     }
 }
 
@@ -180,19 +172,14 @@ pub enum SecurityCommand {
 impl Security {
     /// Returns the principals that are not revoked.
     pub fn valid(&self) -> impl Iterator<Item = (PrincipalId, &Principal)> {
-        self.principals
-            .iter()
-            .filter(|(_, principal)| !principal.revoked)
-            .map(|(id, principal)| (*id, principal))
+        self.principals.iter().filter(|(_, it)| !it.revoked).map(|(id, principal)| (*id, principal))
     }
 
     /// Returns the principal that owns a chunk server's id, unless it was revoked.
     #[must_use]
     pub fn owner_of(&self, server: ServerId) -> Option<PrincipalId> {
-        self.servers
-            .get(&server)
-            .copied()
-            .filter(|id| self.principals.get(id).is_some_and(|owner| !owner.revoked))
+        let id = *self.servers.get(&server)?;
+        (!self.principals.get(&id)?.revoked).then_some(id)
     }
 
     /// Returns the token if it can admit a machine now.

@@ -17,7 +17,7 @@ use self::changes::AddressChanges;
 use crate::core::placement::Site;
 
 /// The parts of a registration that must survive a master restart.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServerInfo {
     pub id: ServerId,
     pub boot: BootId,
@@ -89,9 +89,9 @@ pub struct Registry {
     /// The servers that were reconciled, or first registered, under their current kernel. Checkpoints lack this, which at worst causes
     /// a needless report of a loss.
     same_kernel: BTreeSet<ServerNum>,
-    maintained: BTreeMap<ServerNum, Maintenance>,
+    pub(super) maintained: BTreeMap<ServerNum, Maintenance>,
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
-    removed: BTreeMap<ServerNum, bool>,
+    pub(super) removed: BTreeMap<ServerNum, bool>,
     log_mirrors: Vec<ServerNum>,
     last: ServerNum,
     /// Incremented by every registration.
@@ -132,12 +132,6 @@ impl Registry {
     #[must_use]
     pub fn last(&self) -> ServerNum {
         self.last
-    }
-
-    /// Returns whether all server numbers are allocated.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.last.0 == u16::MAX
     }
 
     /// Records a registration and returns the server's number, or `None` if the numbers have run out.
@@ -222,20 +216,14 @@ impl Registry {
         self.removed.iter().map(|(num, stays_drained)| (*num, *stays_drained))
     }
 
-    pub(crate) fn restore_removed(&mut self, num: ServerNum, stays_drained: bool) {
-        self.removed.insert(num, stays_drained);
-    }
-
     /// Begins, changes or ends a maintenance. Returns whether the server exists.
     pub fn maintain(&mut self, num: ServerNum, maintenance: Option<Maintenance>) -> bool {
+        let is_known = self.list.contains_key(&num);
         match maintenance {
-            Some(maintenance) if self.list.contains_key(&num) => {
-                self.maintained.insert(num, maintenance);
-            }
-            Some(_) => {}
-            None => drop(self.maintained.remove(&num)),
+            Some(maintenance) => self.maintained.extend(is_known.then_some((num, maintenance))),
+            None => _ = self.maintained.remove(&num),
         }
-        self.list.contains_key(&num)
+        is_known
     }
 
     #[must_use]
@@ -291,10 +279,6 @@ impl Registry {
         self.by_id.insert(server.info.id, server.num);
         self.index_draining(server.num, server.draining);
         self.list.insert(server.num, Arc::new(server));
-    }
-
-    pub(crate) fn restore_maintenance(&mut self, num: ServerNum, maintenance: Maintenance) {
-        self.maintained.insert(num, maintenance);
     }
 
     pub(crate) fn restore_epoch(&mut self, epoch: u64) {

@@ -6,18 +6,17 @@ use dfs_proto::units::ChunkIndex;
 
 use super::State;
 use super::chunks::ChunkSlot;
-use super::command::{BlockCount, Command, CommandResult, CommitFile};
+use super::command::{BlockCount, Command, CommitFile};
 use super::dir_grants::{DirCommand, Step};
 use super::ops::NsCommand;
 
 impl State {
-    pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> CommandResult {
+    pub(super) fn count_blocks(&mut self, chunks: &[BlockCount]) {
         for count in chunks {
             for (slot, allocated) in self.miscounted(count) {
                 self.ns.set_block_count(slot.ino, slot.index, allocated);
             }
         }
-        CommandResult::Done
     }
 
     /// Returns the chunk's slots whose block count is wrong, each with the correct entry.
@@ -33,8 +32,7 @@ impl State {
             // A chunk that is finalized under its writer can have blocks beyond the committed size. Without an entry, the
             // commit's growth would count as holes. Logs before format 7 must replay without that entry.
             let below = self.ns.blocks_below(size, slot.index);
-            let allocated =
-                (blocks < below || (blocks > below && self.ns.uses_protection())).then_some(blocks);
+            let allocated = (blocks < below || (blocks > below && self.ns.uses_protection)).then_some(blocks);
             (allocated != self.ns.block_counts.get(slot.ino, slot.index)).then_some((slot, allocated))
         };
         meta.map_or(Vec::new(), |meta| meta.slots().filter_map(wrong).collect())
@@ -49,11 +47,8 @@ impl State {
             Step::Commit(commit) => Some((commit.ino, commit.size_at_least?)),
             _ => None,
         });
-        size_set_by(command)
-            .into_iter()
-            .chain(queued)
-            .filter_map(|(ino, size)| self.outgrown(ino, size))
-            .collect()
+        let sizes = size_set_by(command).into_iter().chain(queued);
+        sizes.filter_map(|(ino, size)| self.outgrown(ino, size)).collect()
     }
 
     fn outgrown(&self, ino: Ino, new_size: u64) -> Option<BlockCount> {

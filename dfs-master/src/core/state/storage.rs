@@ -15,9 +15,8 @@ use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::checkpoint::StorageReader;
-use super::apply::{At, Outcome};
+use super::apply::At;
 use super::chunks::{ChunkMeta, ChunkState, Fragment, Layout, MEMBERS_MAX, Members, Stripe};
-use super::command::CommandResult;
 use super::namespace::has_goal;
 use super::{State, ops};
 
@@ -124,56 +123,50 @@ impl StorageCommand {
 }
 
 impl State {
-    pub(super) fn apply_storage(&mut self, at: At, command: &StorageCommand) -> Outcome {
-        let dropped = match command {
-            StorageCommand::Set { inos, goal, changes } => self.change_settings(inos, *goal, changes),
-            StorageCommand::SetHotClass(class) => {
-                self.storage.hot_class.clone_from(class);
-                Ok(Vec::new())
-            }
+    /// Returns the fragments that have received tombstones.
+    pub(super) fn apply_storage(&mut self, at: At, command: &StorageCommand) -> Result<Vec<ChunkId>, Status> {
+        let mut dropped = Dropped::new();
+        match command {
+            StorageCommand::Set { inos, goal, changes } => self.change_settings(inos, *goal, changes)?,
+            StorageCommand::SetHotClass(class) => self.storage.hot_class.clone_from(class),
             StorageCommand::Reserve { fragments } => {
                 for (id, server) in fragments {
-                    let is_new =
-                        self.knows_id(*id) && !self.is_allocated(*id) && self.tombstones.get(*id).is_none();
+                    let is_new = self.knows_id(*id) && self.is_unused_id(*id);
                     assert!(is_new, "I1: {id} is not free for a fragment");
                     Arc::make_mut(&mut self.storage.reserved).insert(*id, *server);
                 }
-                Ok(Vec::new())
             }
             StorageCommand::Discard { fragments } => {
                 let reserved = Arc::make_mut(&mut self.storage.reserved);
-                Ok(fragments.iter().filter_map(|id| reserved.remove_entry(id)).collect())
+                dropped.extend(fragments.iter().filter_map(|id| reserved.remove_entry(id)));
             }
-            StorageCommand::Encode { basis, shape, fragments } => self.encode(basis, *shape, fragments),
+            StorageCommand::Encode { basis, shape, fragments } => {
+                dropped = self.encode(basis, *shape, fragments)?
+            }
             StorageCommand::Replace { basis, number, fragment, digest } => {
-                self.replace_fragment(basis, *number, (*fragment, *digest))
+                dropped = self.replace_fragment(basis, *number, (*fragment, *digest))?;
             }
-            StorageCommand::SetReplicas { basis, members } => self.coded_at(basis).and_then(|(_, stripe)| {
-                let is_valid = members.len() <= MEMBERS_MAX;
-                is_valid
-                    .then(|| self.change_layout(basis.chunk, Members::of(members), Some(stripe)))
-                    .ok_or(Status::Invalid)
-            }),
+            StorageCommand::SetReplicas { basis, members } => {
+                let (_, stripe) = self.coded_at(basis)?;
+                (members.len() <= MEMBERS_MAX).ok_or(Status::Invalid)?;
+                dropped = self.change_layout(basis.chunk, Members::of(members), Some(stripe));
+            }
             StorageCommand::Adopt { chunk, version, config, open_num, digest, stripe } => {
-                self.adopt(*chunk, (*version, *config), (*open_num, *digest), stripe)
+                dropped = self.adopt(*chunk, (*version, *config), (*open_num, *digest), stripe)?;
             }
-            StorageCommand::Decode { basis } => self.coded_at(basis).map(|(members, _)| {
+            StorageCommand::Decode { basis } => {
+                let (members, _) = self.coded_at(basis)?;
                 assert!(!members.is_empty(), "E1: {} is left without a replica", basis.chunk);
-                self.change_layout(basis.chunk, members, None)
-            }),
-        };
-        match dropped {
-            Ok(dropped) => {
-                dropped
-                    .iter()
-                    .for_each(|(id, server)| self.bury(at, *id, FRAGMENT_VERSION, [*server].into()));
-                Outcome {
-                    result: CommandResult::Done,
-                    dropped: dropped.into_iter().map(|(id, _)| id).collect(),
-                }
+                dropped = self.change_layout(basis.chunk, members, None);
             }
-            Err(status) => Outcome::of(CommandResult::Failed(status)),
         }
+        dropped.iter().for_each(|(id, server)| self.bury(at, *id, FRAGMENT_VERSION, [*server].into()));
+        Ok(dropped.into_iter().map(|(id, _)| id).collect())
+    }
+
+    /// Returns whether the ID is neither allocated nor that of a tombstone.
+    pub(super) fn is_unused_id(&self, id: ChunkId) -> bool {
+        !self.is_allocated(id) && self.tombstones.get(id).is_none()
     }
 
     /// Returns whether the ID is that of a chunk, or of a fragment in a stripe or reserved for one.
@@ -193,7 +186,7 @@ impl State {
         inos: &[Ino],
         goal: Option<Goal>,
         changes: &[Setting],
-    ) -> Result<Dropped, Status> {
+    ) -> Result<(), Status> {
         if Settings::default().changed_by(changes).cold.is_some_and(|cold| cold.code.check().is_err()) {
             return Err(Status::Invalid);
         }
@@ -207,30 +200,26 @@ impl State {
                 self.ns.set_settings(*ino, Some(settings));
             }
         }
-        Ok(Vec::new())
+        Ok(())
+    }
+
+    /// Returns the chunk, unless it has changed since the conversion started.
+    fn unchanged(&self, basis: &Basis) -> Result<ChunkMeta, Status> {
+        self.chunks.get(basis.chunk).filter(|meta| basis.is_current(meta)).ok_or(Status::WrongChunkVersion)
     }
 
     fn coded_at(&self, basis: &Basis) -> Result<(Members, Arc<Stripe>), Status> {
-        let meta = self.chunks.get(basis.chunk).filter(|meta| basis.is_current(meta));
-        let coded = meta.and_then(|meta| Some((*meta.layout.replicas(), Arc::clone(meta.layout.stripe()?))));
-        coded.ok_or(Status::WrongChunkVersion)
+        let layout = self.unchanged(basis)?.layout;
+        Ok((*layout.replicas(), layout.stripe().cloned().ok_or(Status::WrongChunkVersion)?))
     }
 
-    fn reserved_fragment(&self, (id, digest): (ChunkId, u128)) -> Result<Fragment, Status> {
+    fn reserved_fragment(&self, (id, digest): Built) -> Result<Fragment, Status> {
         let server = *self.storage.reserved.get(&id).ok_or(Status::NoChunk)?;
         Ok(Fragment { id, server, digest })
     }
 
-    fn encode(
-        &mut self,
-        basis: &Basis,
-        shape: Shape,
-        fragments: &[(ChunkId, u128)],
-    ) -> Result<Dropped, Status> {
-        self.chunks
-            .get(basis.chunk)
-            .filter(|meta| basis.is_current(meta))
-            .ok_or(Status::WrongChunkVersion)?;
+    fn encode(&mut self, basis: &Basis, shape: Shape, fragments: &[Built]) -> Result<Dropped, Status> {
+        self.unchanged(basis)?;
         let fragments = fragments.iter().map(|built| self.reserved_fragment(*built).map(Some));
         let stripe = Stripe { shape, fragments: fragments.collect::<Result<_, _>>()? };
         if !stripe.is_sound() {
@@ -240,12 +229,7 @@ impl State {
         Ok(self.change_layout(basis.chunk, Members::default(), Some(Arc::new(stripe))))
     }
 
-    fn replace_fragment(
-        &mut self,
-        basis: &Basis,
-        number: u8,
-        built: (ChunkId, u128),
-    ) -> Result<Dropped, Status> {
+    fn replace_fragment(&mut self, basis: &Basis, number: u8, built: Built) -> Result<Dropped, Status> {
         let ((members, mut stripe), new) = (self.coded_at(basis)?, self.reserved_fragment(built)?);
         let old = Arc::make_mut(&mut stripe).fragments.get_mut(usize::from(number)).ok_or(Status::Invalid)?;
         if old.is_some_and(|old| old.digest != new.digest) {
@@ -262,16 +246,11 @@ impl State {
         (open_num, digest): (OpenNum, u128),
         stripe: &Stripe,
     ) -> Result<Dropped, Status> {
-        let meta = self
-            .chunks
-            .get(chunk)
-            .filter(|meta| (meta.fence(), meta.config) == of)
-            .ok_or(Status::WrongChunkVersion)?;
-        let is_free = |fragment: Fragment| {
-            !self.is_allocated(fragment.id) && self.tombstones.get(fragment.id).is_none()
+        let meta = self.chunks.get(chunk).filter(|meta| (meta.fence(), meta.config) == of);
+        let meta = meta.ok_or(Status::WrongChunkVersion)?;
+        let is_usable = |(_, fragment): (u8, Fragment)| {
+            self.is_unused_id(fragment.id) || meta.layout.fragments().any(|own| own == fragment)
         };
-        let is_usable =
-            |(_, fragment)| is_free(fragment) || meta.layout.fragments().any(|own| own == fragment);
         if !stripe.is_sound() || !stripe.numbered().all(is_usable) {
             return Err(Status::Invalid);
         }
@@ -351,6 +330,9 @@ impl State {
         Some((cold, self.settings_of(meta).all(|settings| settings.cold.is_some())))
     }
 }
+
+/// A reserved fragment that was built, with its digest.
+type Built = (ChunkId, u128);
 
 /// The fragments that a command drops, with their servers.
 type Dropped = Vec<(ChunkId, ServerNum)>;

@@ -9,6 +9,9 @@
 pub(crate) mod packed;
 pub(crate) mod tree;
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use tree::{PAGE_SLOTS, Page, Tree};
 
 /// Entries of one type by id.
@@ -93,6 +96,25 @@ impl<T: Clone> CowTable<T> {
         page.slots.get_mut(at)
     }
 
+    /// Like [`CowTable::get_mut`], but inserts the default value if there is no entry.
+    pub fn get_or_default(&mut self, id: u64) -> &mut T
+    where
+        T: Default,
+    {
+        if !self.contains(id) {
+            self.insert(id, T::default());
+        }
+        self.get_mut(id).expect("it was just inserted")
+    }
+
+    /// Inserts an entry, or removes it for `None`. Returns the old one.
+    pub fn set(&mut self, id: u64, value: Option<T>) -> Option<T> {
+        match value {
+            Some(value) => self.insert(id, value),
+            None => self.remove(id),
+        }
+    }
+
     /// Inserts an entry, and returns the one that it replaces.
     pub fn insert(&mut self, id: u64, value: T) -> Option<T> {
         let (page, slot) = self.tree.page_or_new(id);
@@ -145,13 +167,19 @@ impl<T: Clone> CowTable<T> {
 pub(crate) fn ids_of(base: u64, used: u64) -> impl Iterator<Item = u64> {
     let mut rest = used;
     std::iter::from_fn(move || {
-        if rest == 0 {
-            return None;
-        }
-        let slot = rest.trailing_zeros();
+        let slot = rest.lowest_one()?;
         rest &= rest - 1;
         Some(base + u64::from(slot))
     })
+}
+
+/// Sets an entry of a small shared map, or removes it for `None`. Removing a missing entry does not copy the map.
+pub(crate) fn set_entry<K: Ord + Clone, V: Clone>(map: &mut Arc<BTreeMap<K, V>>, key: K, value: Option<V>) {
+    if let Some(value) = value {
+        Arc::make_mut(map).insert(key, value);
+    } else if map.contains_key(&key) {
+        Arc::make_mut(map).remove(&key);
+    }
 }
 
 impl<T: Clone> FromIterator<(u64, T)> for CowTable<T> {

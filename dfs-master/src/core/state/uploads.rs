@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use super::command::CommandResult;
 use super::namespace::{Namespace, Payer, S_ISGID};
-use super::ops::{NsCommand, NsOutcome, Stage};
+use super::ops::{NsCommand, Stage};
 
 /// Variants and fields are append-only.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -64,23 +64,16 @@ impl Target {
 }
 
 impl State {
-    pub(super) fn apply_upload(&mut self, command: &UploadCommand) -> CommandResult {
+    pub(super) fn apply_upload(&mut self, command: &UploadCommand) -> Result<CommandResult, Status> {
         // Checkpoints have the uploads in the protection section.
         self.ns.uses_protection = true;
         match command {
-            UploadCommand::Charge(target) => {
-                target.apply(&mut self.ns).map_or_else(CommandResult::Failed, |()| CommandResult::Done)
-            }
+            UploadCommand::Charge(target) => target.apply(&mut self.ns).map(|()| CommandResult::Done),
             // The upload has paid for the inode.
             UploadCommand::Join { dir, stage } => {
-                match self.ns.apply_without_quotas(&NsCommand::Stage(stage.clone())) {
-                    Ok(NsOutcome::Attr(attr)) => {
-                        self.ns.uploads.drafts.insert(attr.ino.0, *dir);
-                        CommandResult::Attr(attr)
-                    }
-                    Ok(other) => unreachable!("Stage came to {other:?}"),
-                    Err(status) => CommandResult::Failed(status),
-                }
+                let attr = self.ns.apply_without_quotas(&NsCommand::Stage(stage.clone()))?.into_attr();
+                self.ns.uploads.drafts.insert(attr.ino.0, *dir);
+                Ok(CommandResult::Attr(attr))
             }
         }
     }

@@ -9,7 +9,7 @@ use dfs_proto::users::{Limited, RATE_LIMITS_MAX, Rate};
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::command::CommandResult;
+use super::table::set_entry;
 
 /// Variants and fields are append-only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -27,21 +27,15 @@ pub struct Users {
 }
 
 impl Users {
-    pub(super) fn apply(&mut self, command: UsersCommand) -> CommandResult {
+    pub(super) fn apply(&mut self, command: UsersCommand) -> Result<(), Status> {
         self.has_begun = true;
-        match command {
-            UsersCommand::Begin => {}
-            UsersCommand::SetRateLimit(subject, rate) if rate == Rate::default() => {
-                Arc::make_mut(&mut self.limits).remove(&subject);
-            }
-            UsersCommand::SetRateLimit(subject, _) if !self.has_space_for(subject) => {
-                return CommandResult::Failed(Status::TooBig);
-            }
-            UsersCommand::SetRateLimit(subject, rate) => {
-                _ = Arc::make_mut(&mut self.limits).insert(subject, rate)
-            }
+        let UsersCommand::SetRateLimit(subject, rate) = command else { return Ok(()) };
+        let limit = (rate != Rate::default()).then_some(rate);
+        if limit.is_some() && !self.has_space_for(subject) {
+            return Err(Status::TooBig);
         }
-        CommandResult::Done
+        set_entry(&mut self.limits, subject, limit);
+        Ok(())
     }
 
     #[must_use]

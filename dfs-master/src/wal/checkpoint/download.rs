@@ -2,10 +2,10 @@
 
 use std::io::IoSlice;
 
-use dfs_disk::{Disk, DiskFile, Open};
+use dfs_disk::Disk;
 
-use super::writer::{Temp, WRITEBACK_STEP};
-use super::{CheckpointError, CheckpointReader, CheckpointStore, DIR, TEMP, path};
+use super::temp_file::TempFile;
+use super::{CheckpointError, CheckpointReader, CheckpointStore, io_at, path};
 use crate::wal::entry::EntryId;
 
 /// A checkpoint being received. Dropping it before [`Download::publish`] removes the file.
@@ -13,10 +13,7 @@ use crate::wal::entry::EntryId;
 pub struct Download<D: Disk> {
     store: CheckpointStore<D>,
     id: EntryId,
-    temp: Temp<D>,
-    file: D::File,
-    len: u64,
-    written_back: u64,
+    file: TempFile<D, D::File>,
 }
 
 impl<D: Disk> CheckpointStore<D> {
@@ -25,14 +22,7 @@ impl<D: Disk> CheckpointStore<D> {
     /// # Errors
     /// If a disk operation fails.
     pub fn download(&self, id: EntryId) -> Result<Download<D>, CheckpointError> {
-        let path = format!("{DIR}/fetching{TEMP}");
-        let io = |source| CheckpointError::Io { path: path.clone(), source };
-        if self.disk.exists(&path).map_err(io)? {
-            self.disk.remove(&path).map_err(io)?;
-        }
-        let file = self.disk.open(&path, Open::New).map_err(io)?;
-        let temp = Temp { disk: self.disk.clone(), path, exists: true };
-        Ok(Download { store: self.clone(), id, temp, file, len: 0, written_back: 0 })
+        Ok(Download { store: self.clone(), id, file: TempFile::create(&self.disk, "fetching")? })
     }
 }
 
@@ -40,20 +30,13 @@ impl<D: Disk> Download<D> {
     /// Returns the bytes received so far.
     #[must_use]
     pub fn received(&self) -> u64 {
-        self.len
+        self.file.len
     }
 
     /// # Errors
     /// If a disk operation fails.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
-        let io = |source| CheckpointError::Io { path: self.temp.path.clone(), source };
-        self.file.write_at(&[IoSlice::new(bytes)], self.len).map_err(io)?;
-        self.len += bytes.len() as u64;
-        if self.len - self.written_back >= WRITEBACK_STEP {
-            self.file.start_writeback(self.written_back, self.len - self.written_back).map_err(io)?;
-            self.written_back = self.len;
-        }
-        Ok(())
+        self.file.append(&[IoSlice::new(bytes)])
     }
 
     /// Syncs the file and opens it. Read all of its blocks before [`Download::publish`].
@@ -61,18 +44,15 @@ impl<D: Disk> Download<D> {
     /// # Errors
     /// `Damaged` if the file is not the offered checkpoint, or an I/O error.
     pub fn read_back(&self) -> Result<CheckpointReader<D>, CheckpointError> {
-        let path = self.temp.path.clone();
-        self.file.sync_data().map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
-        let reader =
-            CheckpointReader::open(&self.store.disk, self.store.cluster, path.clone(), Some(self.id.index))?;
-        if reader.meta().id != self.id {
-            return Err(CheckpointError::Damaged {
-                path,
-                offset: 0,
-                what: "it is not the offered checkpoint",
-            });
+        let (store, path) = (&self.store, self.file.path.clone());
+        self.file.sync().map_err(io_at(&path))?;
+        let reader = CheckpointReader::open(&store.disk, store.cluster, path.clone(), self.id.index)?;
+        let what = "it is not the offered checkpoint";
+        if reader.meta().id == self.id {
+            Ok(reader)
+        } else {
+            Err(CheckpointError::Damaged { path, offset: 0, what })
         }
-        Ok(reader)
     }
 
     /// Renames the file to its final name. From then on a restart continues from it, regardless of the log's contents.
@@ -80,10 +60,6 @@ impl<D: Disk> Download<D> {
     /// # Errors
     /// If a disk operation fails.
     pub fn publish(mut self) -> Result<(), CheckpointError> {
-        let path = path(self.id.index);
-        let io = |source| CheckpointError::Io { path: path.clone(), source };
-        self.store.disk.rename(&self.temp.path, &path).map_err(io)?;
-        self.temp.exists = false;
-        self.store.disk.sync_dir(DIR).map_err(io)
+        self.file.publish(&path(self.id.index))
     }
 }

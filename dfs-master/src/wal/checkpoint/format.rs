@@ -1,8 +1,8 @@
 //! The checkpoint format: encodes and decodes the header, block headers and footer. It does no file I/O.
 //!
 //! Little-endian. Header: `dfs-snp\n`, format u32 = 1, CRC32C u32 of all other header bytes, body length
-//! u32, zero u32, body (postcard). Then blocks, then one footer, and the file ends there. Block or
-//! footer, at any offset:
+//! u32, zero u32, body (postcard: the cluster ID and a [`CheckpointMeta`]).
+//! Then blocks, then one footer, and the file ends there. Block or footer, at any offset:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -18,12 +18,11 @@
 //! chain starts at 0, and each link is the CRC32C of the previous link and the block's CRC.
 
 use dfs_proto::checksum::{crc32c, crc32c_of_two};
-use dfs_proto::ids::{ClusterId, Generation};
+use dfs_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{ConfState, EntryId};
 use super::super::record::{u32_at, u64_at};
-use super::{BLOCK_MAX, CheckpointMeta};
+use super::{BLOCK_MAX, CheckpointError, CheckpointMeta};
 
 const MAGIC: &[u8; 8] = b"dfs-snp\n";
 const FORMAT: u32 = 1;
@@ -46,36 +45,11 @@ pub struct Section {
     pub version: u16,
 }
 
-/// The header's body in format 1. Adding a field requires a new format.
-#[derive(Serialize, Deserialize)]
-struct Body {
-    cluster: ClusterId,
-    generation: Generation,
-    id: EntryId,
-    conf: ConfState,
-    sections: Vec<Section>,
-}
-
-/// Why a checkpoint header is rejected.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum BadHeader {
-    Damaged,
-    Foreign(ClusterId),
-    Newer(u32),
-}
-
 /// Returns the encoded header and its CRC, which seeds every block's checksum.
 pub(super) fn encode_header(cluster: ClusterId, meta: &CheckpointMeta) -> (Vec<u8>, u32) {
-    let CheckpointMeta { id, conf, generation, sections } = meta.clone();
-    let body =
-        postcard::to_vec(&Body { cluster, generation, id, conf, sections }).expect("a header serialises");
-    let mut out = Vec::with_capacity(PREFIX_LEN + body.len());
-    out.extend_from_slice(MAGIC);
-    out.extend_from_slice(&FORMAT.to_le_bytes());
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes());
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&body);
+    let body = postcard::to_vec(&(cluster, meta)).expect("a header serialises");
+    let words = [FORMAT, 0, u32::try_from(body.len()).unwrap_or(u32::MAX), 0].map(u32::to_le_bytes);
+    let mut out = [MAGIC, words.as_flattened(), &body].concat();
     let crc = crc32c_of_two(&out[..12], &out[16..]).0;
     out[12..16].copy_from_slice(&crc.to_le_bytes());
     (out, crc)
@@ -88,24 +62,26 @@ pub(super) fn body_len(prefix: &[u8]) -> Option<usize> {
 }
 
 /// Verifies a complete header, and returns its metadata and the checksum seed.
-pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(CheckpointMeta, u32), BadHeader> {
+pub(super) fn decode_header(
+    bytes: &[u8],
+    ours: ClusterId,
+    path: &str,
+) -> Result<(CheckpointMeta, u32), CheckpointError> {
+    let damaged = || CheckpointError::Damaged { path: path.to_owned(), offset: 0, what: "invalid header" };
     let crc = u32_at(bytes, 12);
     if crc32c_of_two(&bytes[..12], &bytes[16..]).0 != crc {
-        return Err(BadHeader::Damaged);
+        return Err(damaged());
     }
     let format = u32_at(bytes, 8);
     if format != FORMAT {
-        return Err(BadHeader::Newer(format));
+        return Err(CheckpointError::Newer { path: path.to_owned(), format });
     }
-    let body: Body = postcard::from_bytes(&bytes[PREFIX_LEN..]).map_err(|_invalid| BadHeader::Damaged)?;
-    if body.cluster != cluster {
-        return Err(BadHeader::Foreign(body.cluster));
+    let (found, meta): (ClusterId, CheckpointMeta) =
+        postcard::from_bytes(&bytes[PREFIX_LEN..]).map_err(|_invalid| damaged())?;
+    if found != ours {
+        return Err(CheckpointError::Foreign { path: path.to_owned(), found, ours });
     }
-    if !body.id.is_plausible() {
-        return Err(BadHeader::Damaged);
-    }
-    let Body { generation, id, conf, sections, .. } = body;
-    Ok((CheckpointMeta { id, conf, generation, sections }, crc))
+    if meta.id.is_plausible() { Ok((meta, crc)) } else { Err(damaged()) }
 }
 
 /// The header of a block or of the footer.
@@ -144,13 +120,8 @@ impl Head {
         let known = footer || bytes[18] == KIND_BLOCK;
         let zeros = bytes[19..].iter().all(|b| *b == 0);
         let section = u16::from_le_bytes([bytes[16], bytes[17]]);
-        (known && zeros && len <= BLOCK_MAX).then(|| Head {
-            len,
-            crc: u32_at(bytes, 4),
-            number: u64_at(bytes, 8),
-            section,
-            footer,
-        })
+        let head = Head { len, crc: u32_at(bytes, 4), number: u64_at(bytes, 8), section, footer };
+        (known && zeros && len <= BLOCK_MAX).then_some(head)
     }
 
     /// Returns whether the checksum matches the header and the payload.
@@ -160,8 +131,7 @@ impl Head {
 }
 
 fn checksum(seed: u32, head: &[u8; HEAD_LEN], payload: &[u8]) -> u32 {
-    let mut first = [0; HEAD_LEN];
-    first.copy_from_slice(head);
+    let mut first = *head;
     first[..4].copy_from_slice(&seed.to_le_bytes());
     first[4..8].copy_from_slice(&head[..4]);
     crc32c_of_two(&first, payload).0
@@ -180,10 +150,7 @@ impl Totals {
     pub(super) fn add(&mut self, len: usize, crc: u32) {
         self.blocks += 1;
         self.bytes += len as u64;
-        let mut both = [0; 8];
-        both[..4].copy_from_slice(&self.chain.to_le_bytes());
-        both[4..].copy_from_slice(&crc.to_le_bytes());
-        self.chain = crc32c(&both).0;
+        self.chain = crc32c([self.chain, crc].map(u32::to_le_bytes).as_flattened()).0;
     }
 
     /// Encodes the footer's payload.

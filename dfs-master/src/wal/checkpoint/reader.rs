@@ -1,13 +1,11 @@
 //! Reads a checkpoint. Verifies each block before returning it, and checks that the blocks are in order and complete.
 
-use std::io;
-
 use bytes::Bytes;
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::{ClusterId, LogIndex};
 
-use super::format::{self, BadHeader, FOOTER_LEN, HEAD_LEN, Head, PREFIX_LEN, Totals};
-use super::{CheckpointError, CheckpointMeta};
+use super::format::{self, FOOTER_LEN, HEAD_LEN, Head, PREFIX_LEN, Totals};
+use super::{CheckpointError, CheckpointMeta, io_at};
 
 /// A verified block.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,9 +32,9 @@ impl<D: Disk> CheckpointReader<D> {
         disk: &D,
         cluster: ClusterId,
         path: String,
-        named: Option<LogIndex>,
+        index: LogIndex,
     ) -> Result<CheckpointReader<D>, CheckpointError> {
-        let io = |source| CheckpointError::Io { path: path.clone(), source };
+        let io = io_at(&path);
         let damaged = |what| CheckpointError::Damaged { path: path.clone(), offset: 0, what };
         let file = disk.open(&path, Open::Existing).map_err(io)?;
         let len = file.len().map_err(io)?;
@@ -49,14 +47,8 @@ impl<D: Disk> CheckpointReader<D> {
         if file.read_at(&mut header, 0).map_err(io)? < header.len() {
             return Err(damaged("truncated header"));
         }
-        let (meta, seed) = format::decode_header(&header, cluster).map_err(|bad| match bad {
-            BadHeader::Damaged => damaged("invalid header"),
-            BadHeader::Foreign(found) => {
-                CheckpointError::Foreign { path: path.clone(), found, ours: cluster }
-            }
-            BadHeader::Newer(format) => CheckpointError::Newer { path: path.clone(), format },
-        })?;
-        if named.is_some_and(|index| index != meta.id.index) {
+        let (meta, seed) = format::decode_header(&header, cluster, &path)?;
+        if index != meta.id.index {
             return Err(damaged("the index does not match the file name"));
         }
         let at = header.len() as u64;
@@ -105,7 +97,7 @@ impl<D: Disk> CheckpointReader<D> {
     }
 
     fn read_part(&self, at: u64) -> Result<(Head, Bytes), CheckpointError> {
-        let io = |source: io::Error| CheckpointError::Io { path: self.path.clone(), source };
+        let io = io_at(&self.path);
         let mut bytes = [0; HEAD_LEN];
         if self.file.read_at(&mut bytes, at).map_err(io)? < HEAD_LEN {
             return Err(self.damaged(at, "truncated before the footer"));

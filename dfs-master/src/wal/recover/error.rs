@@ -106,6 +106,11 @@ pub enum RecoverError {
     CheckpointDisagrees { checkpoint: EntryId, log: EntryId },
 }
 
+/// Returns a function that adds the path, or what was attempted, to an I/O error.
+pub(super) fn io_at(what: &str) -> impl Fn(io::Error) -> RecoverError + Copy {
+    move |source| RecoverError::Io { what: what.to_owned(), source }
+}
+
 impl RecoverError {
     /// Adds to a `Missing` error the reasons why checkpoints that might cover the gap were skipped.
     pub(super) fn with_skipped(mut self, unusable: &[(LogIndex, CheckpointError)]) -> RecoverError {

@@ -2,7 +2,6 @@
 //! parent module does the repair.
 
 use std::collections::VecDeque;
-use std::io;
 use std::ops::Range;
 
 use dfs_disk::Disk;
@@ -14,10 +13,10 @@ use super::super::reader::{Cursor, Sweep, Truncation};
 use super::super::record::{Decoded, Fault, Record, Stored};
 use super::super::segment::{self, BadHeader, Header};
 use super::super::writer::SegmentInfo;
-use super::error::{Damage, RecoverError, Witness};
+use super::error::{Damage, RecoverError, Witness, io_at};
 
 /// The log's segments and, after [`Scan::walk`], the state of their records.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Scan {
     cluster: ClusterId,
     /// Each segment's first record according to its file name, oldest first. `headers` has the same order.
@@ -67,10 +66,6 @@ pub(super) enum Verdict {
     Damaged(Box<Damage>),
 }
 
-fn io_at(path: &str) -> impl Fn(io::Error) -> RecoverError + '_ {
-    move |source| RecoverError::Io { what: path.to_owned(), source }
-}
-
 impl Scan {
     /// Lists the segments and reads their headers.
     pub(super) fn open<D: Disk>(disk: &D, cluster: ClusterId) -> Result<Scan, RecoverError> {
@@ -78,23 +73,9 @@ impl Scan {
         if firsts.is_empty() {
             return Err(RecoverError::Empty);
         }
-        let mut headers = Vec::with_capacity(firsts.len());
-        for first in &firsts {
-            headers.push(read_header(disk, cluster, *first)?);
-        }
-        Ok(Scan {
-            cluster,
-            firsts,
-            headers,
-            infos: Vec::new(),
-            start: 0,
-            ends: Vec::new(),
-            log_state: LogState::default(),
-            truncations: Vec::new(),
-            at_base: None,
-            is_void: false,
-            unproven: VecDeque::new(),
-        })
+        let headers =
+            firsts.iter().map(|first| read_header(disk, cluster, *first)).collect::<Result<_, _>>()?;
+        Ok(Scan { cluster, firsts, headers, ..Scan::default() })
     }
 
     pub(super) fn path(&self, segment: usize) -> String {
@@ -125,21 +106,15 @@ impl Scan {
         base: EntryId,
     ) -> Result<Stop, RecoverError> {
         self.start = start;
-        self.infos = self.firsts[..start]
-            .iter()
-            .zip(&self.headers)
-            .map(|(first, header)| SegmentInfo {
-                first: *first,
-                before: header.map_or(LogIndex(u64::MAX), |h| h.before.index),
-            })
-            .collect();
+        for (&first, header) in self.firsts[..start].iter().zip(&self.headers) {
+            let before = header.map_or(LogIndex(u64::MAX), |header| header.before.index);
+            self.infos.push(SegmentInfo { first, before });
+        }
+        let before = self.headers[start].map_or(EntryId::default(), |header| header.before);
+        self.log_state = LogState::at_start(RecordNum(self.firsts[start].0.saturating_sub(1)), before);
+        self.at_base = Some(before).filter(|before| before.index == base.index);
         for segment in start..self.firsts.len() {
             let first = self.firsts[segment];
-            if segment == start {
-                let before = self.headers[start].map_or(EntryId::default(), |h| h.before);
-                self.log_state = LogState::at_start(RecordNum(first.0.saturating_sub(1)), before);
-                self.at_base = Some(before).filter(|before| before.index == base.index);
-            }
             let expected = self.log_state.record.next();
             if first < expected {
                 return Err(RecoverError::Overlap(first));
@@ -186,15 +161,10 @@ impl Scan {
             if stored.num != expected || stored.durable >= expected {
                 return Ok((offset, Some(Fault::Misplaced { found: stored.num, expected })));
             }
-            self.take(&stored, base).map_err(|violation| RecoverError::OutOfOrder {
-                segment: path.clone(),
-                offset,
-                record: expected,
-                violation,
-            })?;
-            while self.unproven.front().is_some_and(|first| first.record <= stored.durable) {
-                self.unproven.pop_front();
+            if let Err(violation) = self.take(&stored, base) {
+                return Err(RecoverError::OutOfOrder { segment: path, offset, record: expected, violation });
             }
+            while self.unproven.pop_front_if(|first| first.record <= stored.durable).is_some() {}
             self.unproven.push_back(Unproven { record: expected, segment, offset });
         }
     }

@@ -260,7 +260,7 @@ fn holes_of_a_finalized_chunk_count_no_blocks_until_it_is_reopened() {
         cluster.run(FINALIZED_MS);
         let blocks = |cluster: &Cluster| cluster.core.state().ns.getattr(attr.ino).unwrap().blocks;
         assert_eq!(blocks(&cluster), 8);
-        let (mut reader, ns) = (NamespaceReader::new(), &cluster.core.state().ns);
+        let (mut reader, ns) = (NamespaceReader::default(), &cluster.core.state().ns);
         ns.write_sections(&mut |block| reader.block(block).unwrap());
         assert_eq!(reader.finish().unwrap().getattr(attr.ino).unwrap().blocks, 8);
         cluster.open(client, attr.ino, 8, RW).unwrap();

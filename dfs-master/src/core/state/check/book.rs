@@ -1,6 +1,7 @@
 //! Accumulates a check's counts and findings, and formats the object names in findings.
 
 use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
 
 use dfs_proto::admin::{Finding, FindingKind, GOAL_MAX, Looked};
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
@@ -51,6 +52,10 @@ pub(super) struct Book {
     pub(super) totals: Totals,
     pub(super) versions: u64,
     pub(super) looked: Looked,
+    /// The directories that the check of reachability is following upwards.
+    pub(super) path: Vec<Ino>,
+    /// The next ancestor on that path, or `None` between two paths.
+    pub(super) up: Option<Ino>,
     found: Vec<Finding>,
     more: u64,
     paths: u32,
@@ -58,10 +63,7 @@ pub(super) struct Book {
 
 impl Book {
     pub(super) fn seen_mut(&mut self, ino: Ino) -> &mut Seen {
-        if !self.seen.contains(ino.0) {
-            self.seen.insert(ino.0, Seen::default());
-        }
-        self.seen.get_mut(ino.0).expect("it was just inserted")
+        self.seen.get_or_default(ino.0)
     }
 
     pub(super) fn seen(&self, ino: Ino) -> Seen {
@@ -73,22 +75,29 @@ impl Book {
         self.ref_counts.insert(chunk.0, ref_count.saturating_add(1));
     }
 
-    pub(super) fn find(&mut self, kind: FindingKind, object: String, what: String) {
+    pub(super) fn find(&mut self, kind: FindingKind, object: impl Display, what: impl Display) {
         if self.found.len() < FOUND_MAX {
-            self.found.push(Finding { kind, object, what });
+            self.found.push(Finding { kind, object: object.to_string(), what: what.to_string() });
         } else {
             self.more += 1;
         }
     }
 
+    /// Records a finding if a stored counter differs from the recount.
+    pub(super) fn compare<T: PartialEq + Debug>(&mut self, object: impl Display, stored: T, counted: T) {
+        if stored != counted {
+            self.find(FindingKind::Counter, object, format!("counter {stored:?}, counted {counted:?}"));
+        }
+    }
+
     /// Records a finding about an inode.
-    pub(super) fn find_ino(&mut self, ns: &Namespace, kind: FindingKind, ino: Ino, what: String) {
+    pub(super) fn find_ino(&mut self, ns: &Namespace, kind: FindingKind, ino: Ino, what: impl Display) {
         let object = self.name_of(ns, ino);
         self.find(kind, object, what);
     }
 
     /// Records a finding about a chunk.
-    pub(super) fn find_chunk(&mut self, kind: FindingKind, chunk: ChunkId, what: String) {
+    pub(super) fn find_chunk(&mut self, kind: FindingKind, chunk: ChunkId, what: impl Display) {
         self.find(kind, format!("chunk {chunk}"), what);
     }
 

@@ -7,59 +7,47 @@ use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
 
 use super::book::Book;
+use super::cursor::Cursor;
 use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, ChunkState, Fragment, MEMBERS_MAX};
 
 /// Returns whether all chunks were checked.
-pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
-    for (chunk, meta) in state.chunks.iter_from(ChunkId(*at)) {
-        if *left == 0 {
-            return false;
-        }
-        *left -= 1;
+pub(super) fn step(state: &State, book: &mut Book, at: &mut Cursor) -> bool {
+    // References to missing chunks were already reported with their files.
+    let chunks = state.chunks.iter_from(ChunkId(at.key)).map(|(chunk, meta)| (chunk.0, meta));
+    at.walk(chunks, |chunk, meta| {
         book.looked.chunks += 1;
         for server in meta.layout.holders() {
             *book.replicas.entry(server).or_default() += 1;
         }
-        one(state, book, chunk, &meta);
-        let Some(next) = chunk.0.checked_add(1) else { return true };
-        *at = next;
-    }
-    // References to missing chunks were already reported with their files.
-    true
+        one(state, book, ChunkId(chunk), &meta);
+    })
 }
 
 fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     let ref_count = book.ref_counts.get(chunk.0).copied().unwrap_or(0);
-    if usize::try_from(ref_count) != Ok(meta.refs()) {
+    let refs = meta.refs();
+    if usize::try_from(ref_count) != Ok(refs) {
         let what = match ref_count {
-            0 => format!(
-                "no file points to it, but its reference count is {} and it has no tombstone (I18)",
-                meta.refs()
-            ),
-            _ => format!("has {ref_count} references, but its reference count is {} (I18)", meta.refs()),
+            0 => format!("no file points to it, but its reference count is {refs} and it has no tombstone"),
+            _ => format!("has {ref_count} references, but its reference count is {refs}"),
         };
-        book.find_chunk(FindingKind::Chunk, chunk, what);
+        book.find_chunk(FindingKind::Chunk, chunk, what + " (I18)");
     }
     // An adopted chunk has an ID that lost records of an earlier generation reserved.
     if !state.knows_id(chunk) && state.cluster.is_none_or(|cluster| chunk.generation() >= cluster.generation)
     {
-        let what = "its id was never allocated (I1)".to_owned();
-        book.find_chunk(FindingKind::Id, chunk, what);
+        book.find_chunk(FindingKind::Id, chunk, "its id was never allocated (I1)");
     }
     if state.tombstones.get(chunk).is_some() {
-        book.find_chunk(FindingKind::Tombstone, chunk, "has a tombstone, and is in the map (I18)".to_owned());
+        book.find_chunk(FindingKind::Tombstone, chunk, "has a tombstone, and is in the map (I18)");
     }
     for what in versions(meta).into_iter().chain(holders(state, meta)).chain(fragments(state, chunk, meta)) {
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
-    if !meta.layout.replicas().is_empty() && meta.layout.is_below(state.goal_of(meta)) {
-        let what = format!(
-            "has {} of {} replicas; inode {}",
-            meta.layout.replicas().len(),
-            state.goal_of(meta),
-            meta.ino
-        );
+    let (replicas, goal) = (meta.layout.replicas().len(), state.goal_of(meta));
+    if replicas > 0 && replicas < goal {
+        let what = format!("has {replicas} of {goal} replicas; inode {}", meta.ino);
         book.find_chunk(FindingKind::BelowGoal, chunk, what);
     }
 }
@@ -156,12 +144,10 @@ fn fragments(state: &State, chunk: ChunkId, meta: &ChunkMeta) -> Vec<String> {
 }
 
 /// Returns whether all tombstones were checked.
-pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
-    for (chunk, tombstone) in state.tombstones.iter_from(ChunkId(*at)) {
-        if *left == 0 {
-            return false;
-        }
-        *left -= 1;
+pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut Cursor) -> bool {
+    let tombstones = state.tombstones.iter_from(ChunkId(at.key)).map(|(chunk, it)| (chunk.0, it));
+    at.walk(tombstones, |chunk, tombstone| {
+        let (chunk, index, applied) = (ChunkId(chunk), tombstone.index, state.applied);
         book.looked.tombstones += 1;
         let mut find = |kind, what| book.find_chunk(kind, chunk, what);
         // Deleted unknown chunks can have ids that only the lost log of an earlier generation reserved.
@@ -169,11 +155,8 @@ pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut u64, left: &mu
         if !state.knows_id(chunk) && !is_older {
             find(FindingKind::Id, "its tombstone's id was never allocated (I1)".to_owned());
         }
-        if tombstone.index > state.applied {
-            let what = format!(
-                "its tombstone refers to record {}, but the log ends at {}",
-                tombstone.index, state.applied
-            );
+        if index > applied {
+            let what = format!("its tombstone refers to record {index}, but the log ends at {applied}");
             find(FindingKind::Tombstone, what);
         }
         if tombstone.version == ChunkVersion(0) {
@@ -182,8 +165,5 @@ pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut u64, left: &mu
         for server in tombstone.servers.iter().filter(|server| state.servers.get(**server).is_none()) {
             find(FindingKind::Tombstone, format!("its tombstone names {server}, which never registered"));
         }
-        let Some(next) = chunk.0.checked_add(1) else { return true };
-        *at = next;
-    }
-    true
+    })
 }

@@ -6,28 +6,21 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::units::ChunkIndex;
 
 use super::book::{Book, Seen};
+use super::cursor::Cursor;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::namespace::{Inode, Namespace, Payload};
 
 /// Returns whether all inodes were checked.
-pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
-    for (ino, record) in state.ns.inodes.records_from(*at) {
-        if *left == 0 {
-            return false;
-        }
-        *left -= 1;
+pub(super) fn step(state: &State, book: &mut Book, at: &mut Cursor) -> bool {
+    let records = state.ns.inodes.records_from(at.key).map(|(ino, record)| (ino.0, record));
+    at.walk(records, |ino, record| {
         book.looked.inodes += 1;
         match Inode::decode(record) {
-            Some(inode) => one(state, book, ino, &inode),
-            None => {
-                book.find(FindingKind::Names, format!("inode {ino}"), "its record is malformed".to_owned())
-            }
+            Some(inode) => one(state, book, Ino(ino), &inode),
+            None => book.find(FindingKind::Names, format!("inode {}", Ino(ino)), "its record is malformed"),
         }
-        let Some(next) = ino.0.checked_add(1) else { return true };
-        *at = next;
-    }
-    true
+    })
 }
 
 fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
@@ -41,24 +34,22 @@ fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
     if inode.kind == FileKind::Dir {
         book.directories += 1;
         book.seen_mut(ino).is_dir = true;
-        problems.extend(directory(ns, ino, inode, seen));
+        directory(ns, ino, inode, seen, &mut problems);
     } else {
-        problems.extend(links(ns, ino, inode, seen));
+        links(ns, ino, inode, seen, &mut problems);
     }
-    problems.extend(parts(ns, ino, inode));
+    parts(ns, ino, inode, &mut problems);
     super::protect::count_inode(ns, book, ino, inode);
     for what in problems {
         book.find_ino(ns, FindingKind::Names, ino, what);
     }
-    match inode.payload {
-        Payload::First(chunk) => check_reference(state, book, (ino, inode), ChunkIndex(0), chunk),
-        Payload::Nothing | Payload::List | Payload::Device(_) => {}
+    if let Payload::First(chunk) = inode.payload {
+        check_reference(state, book, (ino, inode), ChunkIndex(0), chunk);
     }
 }
 
 /// Checks that a directory has one name, and a link for each subdirectory.
-fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
-    let mut problems = Vec::new();
+fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen, problems: &mut Vec<String>) {
     let orphan = ns.is_orphan(ino) || ns.trash().holds(ino);
     let names = u32::from(ino != Ino::ROOT && !orphan);
     if seen.names != names {
@@ -66,20 +57,17 @@ fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String>
     }
     let links = if orphan { 0 } else { seen.subdirs.saturating_add(2) };
     if inode.nlink != links {
-        problems.push(format!(
-            "its {} subdirectories imply {links} links, but its link count is {}",
-            seen.subdirs, inode.nlink
-        ));
+        let (subdirs, nlink) = (seen.subdirs, inode.nlink);
+        let what = format!("its {subdirs} subdirectories imply {links} links, but its link count is {nlink}");
+        problems.push(what);
     }
     if ino == Ino::ROOT && (inode.parent != Ino::ROOT || orphan) {
         problems.push(format!("the root has parent {}", inode.parent));
     }
-    problems
 }
 
 /// Checks that a non-directory's link count matches its names, and is 0 exactly if it is an orphan or in the trash.
-fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
-    let mut problems = Vec::new();
+fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen, problems: &mut Vec<String>) {
     if seen.names != inode.nlink {
         problems.push(format!("has {} names, but its link count is {}", seen.names, inode.nlink));
     }
@@ -90,12 +78,10 @@ fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     if ino == Ino::ROOT {
         problems.push("the root is not a directory".to_owned());
     }
-    problems
 }
 
 /// Checks that the side tables have exactly the rows that the inode requires.
-fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
-    let mut problems = Vec::new();
+fn parts(ns: &Namespace, ino: Ino, inode: &Inode, problems: &mut Vec<String>) {
     let is_device = matches!(inode.kind, FileKind::BlockDev | FileKind::CharDev);
     let fits = match inode.payload {
         Payload::Nothing => true,
@@ -118,7 +104,6 @@ fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
         (true, None) => problems.push("a symlink without a target".to_owned()),
         (false, Some(_)) => problems.push("has a target but is not a symlink".to_owned()),
     }
-    problems
 }
 
 /// Counts a file's reference to a chunk, and checks that the chunk refers back to that slot.
@@ -144,9 +129,9 @@ pub(super) fn check_reference(
     let beyond = index.0 >= state.ns.chunk_size.chunks_for(inode.size);
     // The chunk of a pending size is finalized before that size takes effect.
     if beyond && meta.written && state.ns.intent(ino).is_none() && !state.dir_grants.expects(ino, chunk) {
+        let (index, size) = (index.0, inode.size);
         find(format!(
-            "chunk {chunk} at index {} was committed, and lies beyond the size of {} bytes",
-            index.0, inode.size
+            "chunk {chunk} at index {index} was committed, and lies beyond the size of {size} bytes"
         ));
     }
 }

@@ -9,6 +9,7 @@ use dfs_proto::protect::Subject;
 use dfs_proto::units::ChunkIndex;
 
 use super::book::Book;
+use super::cursor::Cursor;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::namespace::{Inode, Namespace};
@@ -23,44 +24,35 @@ pub(super) fn count_inode(ns: &Namespace, book: &mut Book, ino: Ino, inode: &Ino
     let expected = if inode.kind != FileKind::Dir && inode.nlink > 1 { inode.nlink as usize } else { 0 };
     let listed = ns.links.get(ino.0).map_or(0, |list| list.len());
     if listed != expected {
-        book.find_ino(
-            ns,
-            FindingKind::Names,
-            ino,
-            format!("its link table has {listed} rows, not {expected}"),
-        );
+        let what = format!("its link table has {listed} rows, not {expected}");
+        book.find_ino(ns, FindingKind::Names, ino, what);
     }
 }
 
 /// Returns whether all entries were checked.
-pub(super) fn trash(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
+pub(super) fn trash(state: &State, book: &mut Book, at: &mut Cursor) -> bool {
     let (ns, trash) = (&state.ns, state.ns.trash());
-    for (id, entry) in trash.iter_from(*at) {
-        if *left == 0 {
-            return false;
-        }
-        (*left, *at) = (*left - 1, id + 1);
+    at.walk(trash.iter_from(at.key), |id, entry| {
         let is_indexed = trash.holders.get(entry.ino.0).is_some_and(|ids| ids.binary_search(&id).is_ok());
         if !ns.inodes.contains(entry.ino) || ns.is_orphan(entry.ino) || !is_indexed {
             let what = format!("does not hold its inode {} (P4)", entry.ino);
             book.find(FindingKind::Names, format!("trash entry {id}"), what);
         }
-    }
-    true
+    })
 }
 
 /// Counts the chunk references that only saved versions have. Returns whether all were checked.
-pub(super) fn history(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
+pub(super) fn history(state: &State, book: &mut Book, at: &mut Cursor) -> bool {
     let ns = &state.ns;
-    for (ino, past) in ns.history.pasts.iter_from(*at) {
-        if *left == 0 {
+    for (ino, past) in ns.history.pasts.iter_from(at.key) {
+        if at.left == 0 {
             return false;
         }
         let ino = Ino(ino);
         let saved =
             past.versions.iter().flat_map(|version| version.node.chunks(ns.chunk_size, ChunkIndex(0)));
         let saved: BTreeSet<_> = saved.collect();
-        (*left, *at) = (left.saturating_sub(1 + saved.len() * past.versions.len()), ino.0 + 1);
+        (at.left, at.key) = (at.left.saturating_sub(1 + saved.len() * past.versions.len()), ino.0 + 1);
         book.versions += past.versions.len() as u64;
         for (index, chunk) in
             saved.into_iter().filter(|(index, chunk)| ns.chunk_at(ino, *index) != Ok(Some(*chunk)))
@@ -92,16 +84,10 @@ pub(super) fn finish(ns: &Namespace, book: &mut Book) {
     compare(book, "metadata in directory", &stored.dirs, &footprints.dirs);
     compare(book, "metadata of user", &stored.users, &footprints.users);
     compare(book, "metadata of group", &stored.groups, &footprints.groups);
-    if ns.totals.trash != counted.trash {
-        let what = format!("counter {:?}, counted {:?}", ns.totals.trash, counted.trash);
-        book.find(FindingKind::Counter, "usage of the trash".to_owned(), what);
-    }
-    if ns.saved_versions() != book.versions {
-        let what = format!("counter {}, counted {}", ns.saved_versions(), book.versions);
-        book.find(FindingKind::Counter, "inode versions of snapshots".to_owned(), what);
-    }
+    book.compare("usage of the trash", ns.totals.trash, counted.trash);
+    book.compare("inode versions of snapshots", ns.saved_versions(), book.versions);
     for snapshot in ns.snapshots().iter_from(0).filter(|snapshot| ns.inode(snapshot.ino()).is_err()) {
-        book.find(FindingKind::Names, format!("snapshot {}", snapshot.id), "has no root (P3)".to_owned());
+        book.find(FindingKind::Names, format!("snapshot {}", snapshot.id), "has no root (P3)");
     }
     let limited = ns.quotas().filter_map(|(subject, _)| match subject {
         Subject::Directory(dir) => Some(dir),
@@ -110,18 +96,16 @@ pub(super) fn finish(ns: &Namespace, book: &mut Book) {
     let dirs =
         limited.chain(ns.trash.retention.keys().copied()).chain(ns.snapshots.schedules.keys().copied());
     for dir in dirs.filter(|dir| ns.dir(*dir).is_err()) {
-        let what = "has a quota, a retention or a schedule, but is not a directory".to_owned();
+        let what = "has a quota, a retention or a schedule, but is not a directory";
         book.find_ino(ns, FindingKind::Names, dir, what);
     }
 }
 
 fn uploads(ns: &Namespace, book: &mut Book) {
-    let dirs = ns
-        .uploads
-        .iter()
-        .flat_map(|(dir, upload)| upload.payer.map(|payer| payer.dir).into_iter().chain([dir]));
+    let dirs =
+        ns.uploads.iter().flat_map(|(dir, it)| it.payer.map(|payer| payer.dir).into_iter().chain([dir]));
     for dir in dirs.filter(|dir| ns.live_dir(*dir).is_err()) {
-        let what = "holds an upload or is charged for one, but is not a directory with a name".to_owned();
+        let what = "holds an upload or is charged for one, but is not a directory with a name";
         book.find_ino(ns, FindingKind::Names, dir, what);
     }
     for (draft, dir) in ns.uploads.drafts.iter().filter(|(draft, _)| !ns.inodes.contains(Ino(*draft))) {
@@ -138,12 +122,6 @@ fn compare<T: Copy + Default + PartialEq + std::fmt::Debug>(
     let only_counted = counted.iter().filter(|(key, _)| !stored.contains(*key));
     for (key, _) in stored.iter().chain(only_counted) {
         let [recorded, sum] = [stored, counted].map(|table| table.get(key).copied().unwrap_or_default());
-        if recorded != sum {
-            book.find(
-                FindingKind::Counter,
-                format!("usage of {kind} {key}"),
-                format!("counter {recorded:?}, counted {sum:?}"),
-            );
-        }
+        book.compare(format_args!("usage of {kind} {key}"), recorded, sum);
     }
 }

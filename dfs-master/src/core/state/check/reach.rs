@@ -5,31 +5,22 @@ use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;
 
 use super::book::{Book, Reached};
+use super::cursor::Cursor;
 use crate::core::state::State;
 
-/// The next directory to start from, and the path being followed upwards.
-#[derive(Debug, Default)]
-pub(super) struct At {
-    next: u64,
-    path: Vec<Ino>,
-    /// The next ancestor to visit, or `None` between two paths.
-    up: Option<Ino>,
-}
-
 /// Returns whether all directories were checked.
-pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize) -> bool {
-    while *left > 0 {
-        *left -= 1;
-        match at.up {
-            Some(ino) => follow(state, book, at, ino),
-            None => {
-                let Some((ino, seen)) = book.seen.iter_from(at.next).next() else { return true };
-                let begins = seen.is_dir && seen.reached == Reached::Unknown && !is_removed(state, Ino(ino));
-                at.up = begins.then_some(Ino(ino));
-                let Some(next) = ino.checked_add(1) else { return true };
-                at.next = next;
-            }
+pub(super) fn step(state: &State, book: &mut Book, at: &mut Cursor) -> bool {
+    while at.left > 0 {
+        at.left -= 1;
+        if let Some(ino) = book.up {
+            follow(state, book, ino);
+            continue;
         }
+        let Some((ino, seen)) = book.seen.iter_from(at.key).next() else { return true };
+        let begins = seen.is_dir && seen.reached == Reached::Unknown && !is_removed(state, Ino(ino));
+        book.up = begins.then_some(Ino(ino));
+        let Some(next) = ino.checked_add(1) else { return true };
+        at.key = next;
     }
     false
 }
@@ -38,40 +29,35 @@ fn is_removed(state: &State, dir: Ino) -> bool {
     state.ns.is_orphan(dir) || state.ns.trash().holds(dir)
 }
 
-fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
+/// Takes one step upwards. Once the result is known, gives it to every directory on the path.
+fn follow(state: &State, book: &mut Book, ino: Ino) {
     let seen = book.seen(ino);
     let verdict = match seen.reached {
-        Reached::Yes => Some(Reached::Yes),
-        Reached::No => Some(Reached::No),
+        known @ (Reached::Yes | Reached::No) => known,
         Reached::OnPath => {
-            let what = "a directory that is its own ancestor".to_owned();
-            book.find(FindingKind::Names, format!("inode {ino}"), what);
-            Some(Reached::No)
+            book.find(FindingKind::Names, format!("inode {ino}"), "a directory that is its own ancestor");
+            Reached::No
         }
         Reached::Unknown if ino == Ino::ROOT => {
-            at.path.push(ino);
-            Some(Reached::Yes)
+            book.path.push(ino);
+            Reached::Yes
         }
-        Reached::Unknown => match state.ns.inode(ino) {
-            Ok(inode) if seen.is_dir && inode.nlink > 0 => {
+        Reached::Unknown => {
+            if let Some(inode) = state.ns.inode(ino).ok().filter(|inode| seen.is_dir && inode.nlink > 0) {
                 book.seen_mut(ino).reached = Reached::OnPath;
-                at.path.push(ino);
-                at.up = Some(inode.parent);
-                None
+                book.path.push(ino);
+                book.up = Some(inode.parent);
+                return;
             }
-            Ok(_) | Err(_) => {
-                let from = at.path.last().copied().unwrap_or(ino);
-                let what = format!("the path to the root ends at inode {ino}, which is not a live directory");
-                book.find(FindingKind::Names, format!("inode {from}"), what);
-                Some(Reached::No)
-            }
-        },
-    };
-    if let Some(verdict) = verdict {
-        // This takes no more steps than following the path did.
-        for ino in at.path.drain(..) {
-            book.seen_mut(ino).reached = verdict;
+            let from = book.path.last().copied().unwrap_or(ino);
+            let what = format!("the path to the root ends at inode {ino}, which is not a live directory");
+            book.find(FindingKind::Names, format!("inode {from}"), what);
+            Reached::No
         }
-        at.up = None;
+    };
+    // This takes no more steps than following the path did.
+    while let Some(ino) = book.path.pop() {
+        book.seen_mut(ino).reached = verdict;
     }
+    book.up = None;
 }

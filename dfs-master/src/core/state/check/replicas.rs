@@ -46,11 +46,10 @@ impl Inventory<'_> {
         };
         for (chunk, replica) in here.iter().filter(|(chunk, _)| within(**chunk)) {
             match state.chunks.get(*chunk) {
-                Some(meta) => {
-                    if let Some(what) = self.known(&meta, replica) {
-                        find(FindingKind::Replica, *chunk, what);
-                    }
+                Some(meta) if let Some(what) = self.known(&meta, replica) => {
+                    find(FindingKind::Replica, *chunk, what)
                 }
+                Some(_) => {}
                 None if state.tombstones.get(*chunk).is_some() || state.is_allocated(*chunk) => {}
                 // It holds no data, so no inventory lists it and there is nothing to delete.
                 None if replica.state != HeldState::Present => {}

@@ -1,25 +1,30 @@
 //! The final checks, which are small or depend on all the others: the cluster record, sessions, servers and counters.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{Ino, ServerNum};
 
 use super::book::Book;
+use super::cursor::Cursor;
 use crate::core::state::State;
 use crate::core::state::chunks::MEMBERS_MAX;
 use crate::core::state::namespace::INO_END;
 use crate::core::state::sessions::REPLY_CACHE_MAX;
 
-pub(super) fn check(state: &State, book: &mut Book) {
+pub(super) fn step(state: &State, book: &mut Book, _: &mut Cursor) -> bool {
     cluster(state, book);
     sessions(state, book);
     dir_grants(state, book);
     servers(state, book);
     auxiliary_tables(state, book);
     counters(state, book);
+    super::protect::finish(&state.ns, book);
+    true
 }
 
 fn cluster(state: &State, book: &mut Book) {
-    let mut find = |kind, what: String| book.find(kind, "the cluster".to_owned(), what);
+    let mut find = |kind, what: String| book.find(kind, "the cluster", what);
     if !state.ns.inodes.contains(Ino::ROOT) {
         find(FindingKind::Names, "has no root directory".to_owned());
     }
@@ -45,17 +50,13 @@ fn sessions(state: &State, book: &mut Book) {
     for (id, session) in state.sessions.iter() {
         book.looked.sessions += 1;
         let mut find = |kind, what: String| book.find(kind, format!("session {id}"), what);
-        if id > state.sessions.last() {
-            find(
-                FindingKind::Id,
-                format!("its number is above the last one allocated, {}", state.sessions.last()),
-            );
+        let (last, cached) = (state.sessions.last(), session.cached_replies());
+        if id > last {
+            find(FindingKind::Id, format!("its number is above the last one allocated, {last}"));
         }
-        if session.cached_replies() as u64 > REPLY_CACHE_MAX {
-            find(
-                FindingKind::Session,
-                format!("caches {} replies, over the limit of {REPLY_CACHE_MAX}", session.cached_replies()),
-            );
+        if cached as u64 > REPLY_CACHE_MAX {
+            let what = format!("caches {cached} replies, over the limit of {REPLY_CACHE_MAX}");
+            find(FindingKind::Session, what);
         }
         if session.caches_acknowledged_reply() {
             find(FindingKind::Session, "caches a reply that the client has acknowledged".to_owned());
@@ -79,11 +80,9 @@ fn servers(state: &State, book: &mut Book) {
     for server in state.servers.iter() {
         book.looked.servers += 1;
         let mut find = |kind, what: String| book.find(kind, format!("server {}", server.num), what);
-        if server.num == ServerNum(0) || server.num > state.servers.last() {
-            find(
-                FindingKind::Id,
-                format!("its number is above the last one allocated, {}", state.servers.last()),
-            );
+        let last = state.servers.last();
+        if server.num == ServerNum(0) || server.num > last {
+            find(FindingKind::Id, format!("its number is above the last one allocated, {last}"));
         }
         let same = state.servers.by_id(server.info.id).is_some_and(|found| found.num == server.num);
         if !same {
@@ -96,7 +95,7 @@ fn servers(state: &State, book: &mut Book) {
 /// replica would look like evidence of lost log records.
 fn auxiliary_tables(state: &State, book: &mut Book) {
     for chunk in state.hot_chunks.iter().filter(|chunk| !state.chunks.contains(**chunk)) {
-        book.find_chunk(FindingKind::Chunk, *chunk, "is marked as hot but does not exist".to_owned());
+        book.find_chunk(FindingKind::Chunk, *chunk, "is marked as hot but does not exist");
     }
     for (chunk, servers) in state.accepted_losses.iter() {
         let mut find = |what: String| book.find_chunk(FindingKind::Chunk, *chunk, what);
@@ -111,40 +110,17 @@ fn auxiliary_tables(state: &State, book: &mut Book) {
 
 /// Compares each stored counter with the recount.
 fn counters(state: &State, book: &mut Book) {
-    let looked = book.looked;
-    let counts = [
-        ("inodes", state.ns.inodes.len(), looked.inodes),
-        ("directories", state.ns.directory_count, book.directories),
-        ("chunks", state.chunks.len(), looked.chunks),
-        ("tombstones", state.tombstones.len(), looked.tombstones),
-    ];
-    for (what, recorded, counted) in counts {
-        if recorded != counted {
-            book.find(
-                FindingKind::Counter,
-                what.to_owned(),
-                format!("counter {recorded}, counted {counted}"),
-            );
-        }
-    }
-    if state.ns.goals.counts() != book.goals {
-        let what = format!("counter {:?}, counted {:?}", state.ns.goals.counts(), book.goals);
-        book.find(FindingKind::Counter, "goals".to_owned(), what);
-    }
+    book.compare("inodes", state.ns.inodes.len(), book.looked.inodes);
+    book.compare("directories", state.ns.directory_count, book.directories);
+    book.compare("chunks", state.chunks.len(), book.looked.chunks);
+    book.compare("tombstones", state.tombstones.len(), book.looked.tombstones);
+    book.compare("goals", state.ns.goals.counts(), book.goals);
     if let Some(index) = state.running_hash.mismatch() {
-        let what = format!("state hash mismatch at record {index}");
-        book.find(FindingKind::Counter, "the log".to_owned(), what);
+        book.find(FindingKind::Counter, "the log", format!("state hash mismatch at record {index}"));
     }
-    let mut servers: Vec<ServerNum> = book.replicas.keys().copied().collect();
-    servers.extend(state.chunks.replica_counts().map(|(server, _)| server));
-    servers.sort_unstable();
-    servers.dedup();
-    for server in servers {
-        let (recorded, counted) =
-            (state.chunks.replicas_on(server), book.replicas.get(&server).copied().unwrap_or(0));
-        if recorded != counted {
-            let what = format!("counter {recorded}, counted {counted}");
-            book.find(FindingKind::Counter, format!("replicas on {server}"), what);
-        }
+    let stored = state.chunks.replica_counts().map(|(server, _)| server);
+    for server in BTreeSet::from_iter(book.replicas.keys().copied().chain(stored)) {
+        let counted = book.replicas.get(&server).copied().unwrap_or(0);
+        book.compare(format_args!("replicas on {server}"), state.chunks.replicas_on(server), counted);
     }
 }

@@ -50,21 +50,10 @@ pub(super) struct Rest {
     stripe: Option<Arc<Stripe>>,
 }
 
-/// Splits a 64-bit number into halves, low first.
-fn halves(value: u64) -> [u32; 2] {
-    let bytes = value.to_le_bytes();
-    [
-        u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),
-        u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]),
-    ]
-}
-
-/// Splits a digest into quarters, low first.
-fn quarters(digest: u128) -> [u32; 4] {
-    let bytes = digest.to_le_bytes();
-    std::array::from_fn(|at| {
-        u32::from_le_bytes([bytes[4 * at], bytes[4 * at + 1], bytes[4 * at + 2], bytes[4 * at + 3]])
-    })
+/// Returns the low `N` words of a number, low first.
+fn split<const N: usize>(value: impl Into<u128>) -> [u32; N] {
+    let bytes = value.into().to_le_bytes();
+    std::array::from_fn(|at| u32::from_le_bytes(bytes.as_chunks().0[at]))
 }
 
 fn joined(quarters: [u32; 4]) -> u128 {
@@ -77,31 +66,28 @@ fn join_halves(low: u32, high: u32) -> u64 {
 
 impl Packed {
     pub(super) fn pack(meta: &ChunkMeta) -> (Packed, Option<Rest>) {
-        let [index, index_high] = halves(meta.index.0);
+        let [index, index_high] = split(meta.index.0);
         let list = meta.layout.replicas().as_slice();
         let (near, far) = list.split_at(list.len().min(INLINE));
         let mut members = [ServerNum(0); INLINE];
         members[..near.len()].copy_from_slice(near);
         let flag = |on: bool, bit: u8| if on { bit } else { 0 };
         let packed = Packed {
-            ino: halves(meta.ino.0),
+            ino: split(meta.ino.0),
             version: meta.version,
             config: meta.config,
             open_num: meta.open_num,
             unwritten_epochs: meta.unwritten_epochs,
             index,
             members,
-            digest: quarters(meta.digest),
+            digest: split(meta.digest),
             flags: flag(meta.open, OPEN)
                 | flag(meta.synced, SYNCED)
                 | flag(meta.written, WRITTEN)
                 | flag(meta.is_coded(), CODED),
         };
         let rest = Rest {
-            fence: match meta.state {
-                ChunkState::Active => None,
-                ChunkState::Recovering(version) => Some(version),
-            },
+            fence: (!meta.is_active()).then(|| meta.fence()),
             learners: meta.learners.clone(),
             leaving: meta.leaving,
             members: far.to_vec(),
@@ -122,21 +108,17 @@ impl Packed {
     ) -> bool {
         let overflows = self.members[INLINE - 1].0 != 0 || self.flags & CODED != 0;
         let holds = |rest: &Rest| {
+            let mut fragments = rest.stripe.iter().flat_map(|stripe| stripe.numbered());
             rest.members.iter().any(|server| is_sought(*server))
-                || rest
-                    .stripe
-                    .as_ref()
-                    .is_some_and(|stripe| stripe.numbered().any(|(_, it)| is_sought(it.server)))
+                || fragments.any(|(_, it)| is_sought(it.server))
         };
         self.members.iter().any(|server| is_sought(*server)) || (overflows && rest().is_some_and(holds))
     }
 
     pub(super) fn unpack(&self, rest: Option<&Rest>) -> ChunkMeta {
-        let mut members = Members::default();
-        for server in self.members.iter().filter(|server| server.0 != 0) {
-            members.push(*server);
-        }
-        for server in rest.iter().flat_map(|rest| &rest.members) {
+        let (mut members, empty) = (Members::default(), Rest::default());
+        let rest = rest.unwrap_or(&empty);
+        for server in self.members.iter().filter(|server| server.0 != 0).chain(&rest.members) {
             members.push(*server);
         }
         ChunkMeta {
@@ -144,22 +126,19 @@ impl Packed {
             config: self.config,
             open_num: self.open_num,
             unwritten_epochs: self.unwritten_epochs,
-            state: match rest.and_then(|rest| rest.fence) {
-                None => ChunkState::Active,
-                Some(version) => ChunkState::Recovering(version),
-            },
-            layout: Layout::new(members, rest.and_then(|rest| rest.stripe.clone())),
-            learners: rest.map(|rest| rest.learners.clone()).unwrap_or_default(),
-            leaving: rest.and_then(|rest| rest.leaving),
+            state: rest.fence.map_or(ChunkState::Active, ChunkState::Recovering),
+            layout: Layout::new(members, rest.stripe.clone()),
+            learners: rest.learners.clone(),
+            leaving: rest.leaving,
             open: self.flags & OPEN != 0,
             synced: self.flags & SYNCED != 0,
             written: self.flags & WRITTEN != 0,
             digest: joined(self.digest),
-            lossy: rest.map_or(ChunkVersion(0), |rest| rest.lossy),
+            lossy: rest.lossy,
             ino: Ino(join_halves(self.ino[0], self.ino[1])),
-            index: ChunkIndex(join_halves(self.index, rest.map_or(0, |rest| rest.index))),
-            others: rest.map(|rest| rest.others.clone()).unwrap_or_default(),
-            made_for: rest.and_then(|rest| rest.made_for),
+            index: ChunkIndex(join_halves(self.index, rest.index)),
+            others: rest.others.clone(),
+            made_for: rest.made_for,
         }
     }
 }

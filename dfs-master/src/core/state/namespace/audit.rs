@@ -4,12 +4,12 @@
 
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind, InodeFlags, RenameMode};
+use dfs_proto::meta::{FileKind, InodeFlags, RenameMode};
 use dfs_proto::protect::REPORTED_PATH_MAX;
 
 use super::directory::cookies_of;
 use super::{Label, Namespace, Trashed};
-use crate::core::state::ops::{CopyStep, NsCommand, NsOutcome, Rename, Setattr};
+use crate::core::state::ops::{CopyStep, NsCommand, NsOutcome, Rename, Setattr, Unlink};
 use crate::core::state::table::CowTable;
 
 /// The index keeps the bits of a cookie above these.
@@ -51,11 +51,8 @@ impl Change {
     #[must_use]
     pub fn lines(&self) -> usize {
         // JSON needs up to 8 bytes for a byte that is not printable ASCII.
-        let bytes = self
-            .path
-            .iter()
-            .chain(self.new_path.iter().flatten())
-            .chain(self.message.iter().flat_map(String::as_bytes));
+        let paths = self.path.iter().chain(self.new_path.iter().flatten());
+        let bytes = paths.chain(self.message.iter().flat_map(String::as_bytes));
         1 + bytes.map(|byte| if (b' '..=b'~').contains(byte) { 1 } else { 8 }).sum::<usize>() / 512
     }
 }
@@ -165,17 +162,9 @@ impl Namespace {
 
     /// Describes a name that was just added.
     pub(crate) fn added(&self, op: Option<&'static str>, uid: u32, dir: Ino, name: &[u8]) -> Option<Change> {
-        let Attr { ino, kind, mode, uid: owner, gid, .. } = self.getattr(self.child(dir, name)?.0).ok()?;
-        let (op, path) = (op.unwrap_or(creation(kind)), self.audit_path(dir, name));
-        Some(Change {
-            op,
-            uid: Some(uid),
-            ino,
-            path,
-            mode: Some(mode),
-            owner: Some((owner, gid)),
-            ..Change::default()
-        })
+        let attr = self.getattr(self.child(dir, name)?.0).ok()?;
+        let entry = self.entry_change(op.unwrap_or(creation(attr.kind)), uid, attr.ino, dir, name);
+        Some(Change { mode: Some(attr.mode), owner: Some((attr.uid, attr.gid)), ..entry })
     }
 
     /// Describes a change of an inode, unless that is outside the namespace and the trash.
@@ -185,7 +174,7 @@ impl Namespace {
         Some(Change { op, uid: Some(uid), ino, path, mode, owner, ..Change::default() })
     }
 
-    fn removed(&self, op: &'static str, uid: u32, ino: Ino, dir: Ino, name: &[u8]) -> Change {
+    fn entry_change(&self, op: &'static str, uid: u32, ino: Ino, dir: Ino, name: &[u8]) -> Change {
         Change { op, uid: Some(uid), ino, path: self.audit_path(dir, name), ..Change::default() }
     }
 
@@ -198,9 +187,10 @@ impl Namespace {
         };
         let truncated =
             |uid, ino, size| Some(Change { size: Some(size), ..self.changed("truncate", uid, ino)? });
+        let removed = |op, it: &Unlink| Some(self.entry_change(op, it.by.uid, ino, it.parent, &it.name));
         let renamed = |op, it: &Rename| {
-            let new_path = Some(self.audit_path(it.new_parent, &it.new_name));
-            Some(Change { new_path, replaced, ..self.removed(op, it.by.uid, ino, it.parent, &it.name) })
+            let old = self.entry_change(op, it.by.uid, ino, it.parent, &it.name);
+            Some(Change { new_path: Some(self.audit_path(it.new_parent, &it.new_name)), replaced, ..old })
         };
         match command {
             NsCommand::Create(op) => self.added(None, op.by.uid, op.parent, &op.name),
@@ -213,10 +203,8 @@ impl Namespace {
             NsCommand::Publish(op) => {
                 Some(Change { replaced, ..self.added(None, op.by.uid, op.parent, &op.name)? })
             }
-            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => {
-                Some(self.removed("unlink", op.by.uid, ino, op.parent, &op.name))
-            }
-            NsCommand::Rmdir(op) => Some(self.removed("rmdir", op.by.uid, ino, op.parent, &op.name)),
+            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => removed("unlink", op),
+            NsCommand::Rmdir(op) => removed("rmdir", op),
             NsCommand::Rename(op) if op.mode == RenameMode::Exchange => renamed("exchange", op),
             // A rename between two names of one inode changes nothing.
             NsCommand::Rename(op) if self.child(op.parent, &op.name).is_some() => None,
@@ -246,7 +234,7 @@ impl Namespace {
     pub(crate) fn describe_copy(&self, step: &CopyStep, uid: u32) -> Option<Change> {
         match step {
             CopyStep::Remove { parent, name, ino } => {
-                Some(self.removed("snapshot-remove", uid, *ino, *parent, name))
+                Some(self.entry_change("snapshot-remove", uid, *ino, *parent, name))
             }
             CopyStep::Create { parent, name, .. } => self.added(Some("clone"), uid, *parent, name),
             CopyStep::Restore { parent, name, .. } => {
@@ -271,11 +259,7 @@ impl Namespace {
     pub(crate) fn describe_snapshot(&self, op: &'static str, id: u64) -> Option<Change> {
         let snapshot = self.snapshots.get(id).filter(|snapshot| !snapshot.name.is_empty())?;
         let name = [dfs_proto::protect::SNAPSHOTS_DIR, b"/", &snapshot.name[..]].concat();
-        Some(Change {
-            op,
-            ino: snapshot.root,
-            path: self.audit_path(snapshot.root, &name),
-            ..Change::default()
-        })
+        let path = self.audit_path(snapshot.root, &name);
+        Some(Change { op, ino: snapshot.root, path, ..Change::default() })
     }
 }

@@ -2,13 +2,12 @@
 //!
 //! Records before format 18 name no authority, so [`Namespace::authority_of`] infers theirs.
 
-use std::sync::Arc;
-
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{Limit, Schedule, Subject, TRASH_KEEP_DEFAULT_S};
 use serde::{Deserialize, Serialize};
 
 use super::{Namespace, Trashed};
+use crate::core::state::table::set_entry;
 
 /// Lowest first. The log and checkpoints store this type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -99,12 +98,7 @@ impl Namespace {
     }
 
     pub(crate) fn set_authority(&mut self, what: Guarded, authority: Option<Authority>) {
-        let all = &mut self.creators.authorities;
-        if let Some(authority) = authority {
-            Arc::make_mut(all).insert(what, authority);
-        } else if all.contains_key(&what) {
-            Arc::make_mut(all).remove(&what);
-        }
+        set_entry(&mut self.creators.authorities, what, authority);
     }
 
     /// Returns the nearest retention at or above `dir` that a higher authority than `by` has set, and that authority.

@@ -35,10 +35,7 @@ impl FileBlocks {
     }
 
     pub(super) fn set(&mut self, index: ChunkIndex, blocks: Option<u32>) {
-        let old = match blocks {
-            Some(blocks) => self.blocks.insert(index.0, blocks),
-            None => self.blocks.remove(index.0),
-        };
+        let old = self.blocks.set(index.0, blocks);
         self.sum = self.sum + blocks.map_or(0, u64::from) - old.map_or(0, u64::from);
     }
 }

@@ -1,4 +1,4 @@
-//! Serializes the namespace into checkpoint blocks, and computes the hash that replicas compare.
+//! Serializes the namespace into checkpoint blocks.
 //!
 //! A block is a type byte followed by items. Numbers are varints, and inode numbers are deltas from the previous item.
 //! The encoding depends only on the contents, not on their history, so equal namespaces give equal blocks. The state
@@ -10,13 +10,12 @@ mod load;
 mod protection;
 
 use dfs_proto::ids::Ino;
-use xxhash_rust::xxh3::Xxh3;
 
 pub use load::{LoadError, NamespaceReader};
-pub(crate) use protection::Entry as ProtectionEntry;
 
 use super::Namespace;
 use super::varint::{put, put_string};
+use crate::core::state::ops::Boundary;
 
 /// The version of the encoding. A reader must support this one and all older ones.
 const VERSION: u8 = 1;
@@ -71,9 +70,13 @@ impl Section {
     }
 }
 
-/// Gathers the items of one section into blocks.
+/// Returns the number of entries in each item of a list with `len` entries.
+fn run_lengths(len: u64) -> impl Iterator<Item = u64> {
+    (0..len).step_by(RUN_MAX).map(move |start| (len - start).min(RUN_MAX as u64))
+}
+
+/// Gathers items into blocks, each of one section.
 struct Blocks<'a, S> {
-    section: Section,
     sink: &'a mut S,
     buffer: Vec<u8>,
     /// The inode number of the previous item in this block.
@@ -81,17 +84,11 @@ struct Blocks<'a, S> {
 }
 
 impl<S: FnMut(&[u8])> Blocks<'_, S> {
-    fn new(section: Section, sink: &mut S) -> Blocks<'_, S> {
-        Blocks { section, sink, buffer: Vec::new(), last: 0 }
-    }
-
     /// Begins an item about an inode.
-    fn item(&mut self, ino: u64) -> &mut Vec<u8> {
-        if self.buffer.len() >= BLOCK_TARGET {
+    fn item(&mut self, section: Section, ino: u64) -> &mut Vec<u8> {
+        if self.buffer.len() >= BLOCK_TARGET || self.buffer.first() != Some(&(section as u8)) {
             self.flush();
-        }
-        if self.buffer.is_empty() {
-            self.buffer.push(self.section as u8);
+            self.buffer.push(section as u8);
             self.last = 0;
         }
         put(&mut self.buffer, ino - self.last);
@@ -116,46 +113,35 @@ impl Namespace {
         put(&mut header, self.next_ino);
         sink(&header);
 
-        let mut blocks = Blocks::new(Section::Inodes, sink);
+        let mut blocks = Blocks { sink, buffer: Vec::new(), last: 0 };
         for (ino, record) in self.inodes.records() {
-            put_string(blocks.item(ino.0), record);
+            put_string(blocks.item(Section::Inodes, ino.0), record);
         }
-        blocks.flush();
-        let entries = self.write_entries(sink);
-        self.write_chunk_lists(sink);
+        let entries = self.write_entries(&mut blocks);
+        self.write_chunk_lists(&mut blocks);
 
-        let mut blocks = Blocks::new(Section::Symlinks, sink);
         for (ino, target) in self.symlinks.iter() {
-            put_string(blocks.item(ino), target);
+            put_string(blocks.item(Section::Symlinks, ino), target);
         }
-        blocks.flush();
-        let mut blocks = Blocks::new(Section::Xattrs, sink);
         for (ino, all) in self.xattrs.iter() {
             for (name, value) in all.iter() {
-                let out = blocks.item(ino);
+                let out = blocks.item(Section::Xattrs, ino);
                 put_string(out, name);
                 put_string(out, value);
             }
         }
-        blocks.flush();
-        let mut blocks = Blocks::new(Section::Intents, sink);
         for (Ino(ino), intent) in &self.intents {
-            let out = blocks.item(*ino);
-            let boundary = &intent.boundary;
-            for word in [intent.size, boundary.chunk.0, boundary.index.0, u64::from(boundary.from)] {
+            let Boundary { chunk, index, from, size_epoch } = intent.boundary;
+            let out = blocks.item(Section::Intents, *ino);
+            for word in [intent.size, chunk.0, index.0, from.into(), size_epoch.0.into()] {
                 put(out, word);
             }
-            put(out, u64::from(boundary.size_epoch.0));
         }
-        blocks.flush();
-        let mut blocks = Blocks::new(Section::Goals, sink);
         for (ino, goal) in self.goals.iter_from(0) {
-            blocks.item(ino).extend([goal.goal, goal.max].map(|number| number.unwrap_or(0)));
+            blocks.item(Section::Goals, ino).extend([goal.goal, goal.max].map(|number| number.unwrap_or(0)));
         }
-        blocks.flush();
-        let mut blocks = Blocks::new(Section::BlockCounts, sink);
         for (ino, index, allocated) in self.block_counts.iter() {
-            let out = blocks.item(ino.0);
+            let out = blocks.item(Section::BlockCounts, ino.0);
             put(out, index.0);
             put(out, u64::from(allocated));
         }
@@ -167,17 +153,13 @@ impl Namespace {
         sink(&end);
     }
 
-    fn write_entries(&self, sink: &mut impl FnMut(&[u8])) -> u64 {
+    fn write_entries(&self, blocks: &mut Blocks<'_, impl FnMut(&[u8])>) -> u64 {
         let mut total = 0;
-        let mut blocks = Blocks::new(Section::Entries, sink);
         for (dir, directory) in self.directories.iter() {
-            let mut left = directory.len();
-            total += left;
+            total += directory.len();
             let mut records = directory.records();
-            while left > 0 {
-                let run = left.min(RUN_MAX as u64);
-                left -= run;
-                let out = blocks.item(dir);
+            for run in run_lengths(directory.len()) {
+                let out = blocks.item(Section::Entries, dir);
                 put(out, run);
                 for (cookie, record) in records.by_ref().take(RUN_MAX) {
                     out.extend_from_slice(&cookie.to_le_bytes());
@@ -185,19 +167,14 @@ impl Namespace {
                 }
             }
         }
-        blocks.flush();
         total
     }
 
-    fn write_chunk_lists(&self, sink: &mut impl FnMut(&[u8])) {
-        let mut blocks = Blocks::new(Section::ChunkLists, sink);
+    fn write_chunk_lists(&self, blocks: &mut Blocks<'_, impl FnMut(&[u8])>) {
         for (ino, list) in self.chunk_lists.iter() {
-            let mut left = list.len();
             let mut chunks = list.iter();
-            while left > 0 {
-                let run = left.min(RUN_MAX as u64);
-                left -= run;
-                let out = blocks.item(ino);
+            for run in run_lengths(list.len()) {
+                let out = blocks.item(Section::ChunkLists, ino);
                 put(out, run);
                 let mut last = 0;
                 for (index, chunk) in chunks.by_ref().take(RUN_MAX) {
@@ -207,17 +184,5 @@ impl Namespace {
                 }
             }
         }
-        blocks.flush();
-    }
-
-    /// Returns a hash of the encoding. It is equal on all masters that have applied the same commands.
-    #[must_use]
-    pub fn state_hash(&self) -> u128 {
-        let mut hash = Xxh3::new();
-        self.write_sections(&mut |block| {
-            hash.update(&(block.len() as u64).to_le_bytes());
-            hash.update(block);
-        });
-        hash.digest128()
     }
 }

@@ -35,11 +35,7 @@ impl Namespace {
         match inode.kind {
             FileKind::File => Ok(inode),
             FileKind::Dir => Err(Status::IsDir),
-            FileKind::Symlink
-            | FileKind::Fifo
-            | FileKind::Socket
-            | FileKind::BlockDev
-            | FileKind::CharDev => Err(Status::Invalid),
+            _ => Err(Status::Invalid),
         }
     }
 
@@ -93,12 +89,9 @@ impl Namespace {
     pub(crate) fn put_chunk(&mut self, ino: Ino, inode: &mut Inode, index: ChunkIndex, chunk: ChunkId) {
         match inode.payload {
             Payload::Nothing | Payload::Device(_) if index.0 == 0 => inode.payload = Payload::First(chunk),
-            Payload::Nothing | Payload::Device(_) => {
-                self.chunk_lists.insert(ino.0, std::iter::once((index.0, chunk)).collect());
-                inode.payload = Payload::List;
-            }
-            Payload::First(first) => {
-                self.chunk_lists.insert(ino.0, [(0, first), (index.0, chunk)].into_iter().collect());
+            Payload::Nothing | Payload::Device(_) | Payload::First(_) => {
+                let all = stored_chunks(inode, None, ChunkIndex(0)).chain([(index, chunk)]);
+                self.chunk_lists.insert(ino.0, all.map(|(index, chunk)| (index.0, chunk)).collect());
                 inode.payload = Payload::List;
             }
             Payload::List => {

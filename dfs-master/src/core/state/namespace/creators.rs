@@ -13,6 +13,7 @@ use super::footprint::{INODE_BYTES, ROW_BYTES, xattr_bytes};
 use super::history::Past;
 use super::node::Node;
 use super::{Authority, Cursor, Guarded, Namespace};
+use crate::core::state::table::set_entry;
 
 /// The snapshots that a user may have until an administrator sets another limit.
 pub const USER_SNAPSHOTS_DEFAULT: u32 = 256;
@@ -29,11 +30,7 @@ pub(crate) struct Creators {
 
 /// Sets or, for root, removes an entry. Copies the map only if it changes.
 pub(crate) fn assign<K: Ord + Clone>(map: &mut Arc<BTreeMap<K, u32>>, key: K, uid: u32) {
-    if uid != 0 {
-        Arc::make_mut(map).insert(key, uid);
-    } else if map.contains_key(&key) {
-        Arc::make_mut(map).remove(&key);
-    }
+    set_entry(map, key, (uid != 0).then_some(uid));
 }
 
 /// The resources that only snapshots hold, and live files do not.
@@ -69,10 +66,8 @@ impl Namespace {
     /// Returns the data that counts against a user's limit. The chunks of grown files may also have been overwritten, so they are
     /// free only up to one full chunk for each snapshot that the user may have.
     pub(crate) fn charged_bytes(&self, held: Held) -> u64 {
-        held.bytes
-            + held
-                .appended
-                .saturating_sub(u64::from(self.user_snapshot_limit()) * u64::from(self.chunk_size.bytes()))
+        let free = u64::from(self.user_snapshot_limit()) * u64::from(self.chunk_size.bytes());
+        held.bytes + held.appended.saturating_sub(free)
     }
 
     /// Adds the holdings of users' snapshots for a part of the history, as in [`Namespace::walk_history`].

@@ -42,11 +42,8 @@ impl Namespace {
     /// Fails with `NameTooLong` if moving the directory from `from` to `to` could deepen the tree beyond the limit.
     pub(crate) fn check_move_depth(&self, dir: Ino, from: Ino, to: Ino) -> Result<(), Status> {
         let depth = if from == to { return Ok(()) } else { self.depth(to) };
-        if depth + 1 + self.height(dir) > DEPTH_MAX && depth > self.depth(from) {
-            Err(Status::NameTooLong)
-        } else {
-            Ok(())
-        }
+        let is_too_deep = depth + 1 + self.height(dir) > DEPTH_MAX && depth > self.depth(from);
+        if is_too_deep { Err(Status::NameTooLong) } else { Ok(()) }
     }
 
     /// Fails with `NameTooLong` if the command could deepen the tree beyond the limit.

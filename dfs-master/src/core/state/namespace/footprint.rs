@@ -49,11 +49,7 @@ pub(super) fn add(table: &mut CowTable<Footprint>, key: u64, delta: Footprint) {
         return;
     }
     let sum = table.get(key).copied().unwrap_or_default().plus(delta);
-    if sum == Footprint::default() {
-        table.remove(key);
-    } else {
-        table.insert(key, sum);
-    }
+    table.set(key, (sum != Footprint::default()).then_some(sum));
 }
 
 pub(super) fn xattr_bytes(xattrs: Option<&Xattrs>) -> u64 {
@@ -75,11 +71,8 @@ impl Namespace {
 
     /// Returns the users that have a footprint.
     pub(crate) fn user_footprints(&self) -> impl Iterator<Item = (u32, Footprint)> + '_ {
-        self.totals
-            .footprints
-            .users
-            .iter()
-            .filter_map(|(uid, total)| Some((u32::try_from(uid).ok()?, *total)))
+        let users = self.totals.footprints.users.iter();
+        users.filter_map(|(uid, total)| Some((u32::try_from(uid).ok()?, *total)))
     }
 
     /// Returns the most bytes of each kind of metadata under the subject's byte quota, if it has one.

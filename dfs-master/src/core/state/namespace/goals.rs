@@ -19,12 +19,7 @@ pub(crate) struct Goals {
 /// Returns whether an inode of this kind can have a goal. Files apply it to their chunks, and directories pass it to
 /// new files.
 pub(crate) fn has_goal(kind: FileKind) -> bool {
-    match kind {
-        FileKind::File | FileKind::Dir => true,
-        FileKind::Symlink | FileKind::Fifo | FileKind::Socket | FileKind::BlockDev | FileKind::CharDev => {
-            false
-        }
-    }
+    matches!(kind, FileKind::File | FileKind::Dir)
 }
 
 impl Goals {
@@ -39,20 +34,17 @@ impl Goals {
 
     /// Sets or clears an inode's goal. `goal` must be valid, and the inode must exist.
     pub(crate) fn set(&mut self, ino: Ino, goal: Goal) {
-        if goal.is_empty() {
-            self.remove(ino);
-            return;
+        let new = (!goal.is_empty()).then_some(goal);
+        if let Some(new) = new {
+            self.count(new, 1);
         }
-        self.count(goal, 1);
-        if let Some(old) = self.table.insert(ino.0, goal) {
+        if let Some(old) = self.table.set(ino.0, new) {
             self.count(old, -1);
         }
     }
 
     pub(crate) fn remove(&mut self, ino: Ino) {
-        if let Some(old) = self.table.remove(ino.0) {
-            self.count(old, -1);
-        }
+        self.set(ino, Goal::default());
     }
 
     /// Returns the highest explicit goal.
@@ -121,7 +113,7 @@ mod tests {
         let [.., goals, end] = &written[..] else { panic!("{written:?}") };
         assert_eq!((&goals[..], end[0]), (&[9, 1, 3, 5][..], 8));
         let load = |goals: &[u8]| {
-            let mut reader = NamespaceReader::new();
+            let mut reader = NamespaceReader::default();
             for block in &written[..written.len() - 2] {
                 reader.block(block).unwrap();
             }
@@ -130,7 +122,7 @@ mod tests {
         };
         let back = load(goals).unwrap();
         assert_eq!(back.goals.get(Ino::ROOT), ns.goals.get(Ino::ROOT));
-        assert_eq!((back.goals.highest(), back.state_hash()), (Some(3), ns.state_hash()));
+        assert_eq!((back.goals.highest(), blocks(&back)), (Some(3), blocks(&ns)));
         for bad in [[9, 1, 0, 0], [9, 1, 3, 2], [9, 1, 17, 0], [9, 2, 3, 5]] {
             assert!(load(&bad).is_err(), "{bad:?}");
         }

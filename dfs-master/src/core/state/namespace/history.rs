@@ -150,10 +150,7 @@ impl Namespace {
     }
 
     pub(super) fn past_mut(&mut self, ino: Ino) -> &mut Past {
-        if !self.history.pasts.contains(ino.0) {
-            self.history.pasts.insert(ino.0, Arc::default());
-        }
-        Arc::make_mut(self.history.pasts.get_mut(ino.0).expect("it was just inserted"))
+        Arc::make_mut(self.history.pasts.get_or_default(ino.0))
     }
 
     /// Saves the inode if a snapshot shows its live version. Call it before any change.
@@ -196,10 +193,8 @@ impl Namespace {
         };
         let past = self.past_mut(dir);
         if past.entries.range((cookie, newest)..=(cookie, u64::MAX)).next().is_none() {
-            past.save_entry(
-                (cookie, newest),
-                before.map(|(_, ino, kind)| OldEntry { ino, kind, name: Name::from(name) }),
-            );
+            let old = before.map(|(_, ino, kind)| OldEntry { ino, kind, name: Name::from(name) });
+            past.save_entry((cookie, newest), old);
         }
     }
 

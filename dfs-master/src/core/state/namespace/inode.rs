@@ -92,12 +92,6 @@ impl Inode {
         Inode { atime: now, mtime: now, ctime: now, btime: now, ..self }
     }
 
-    /// Updates a directory's times after a change of its entries.
-    pub(crate) fn touch(&mut self, now: Timespec) {
-        self.mtime = now;
-        self.ctime = now;
-    }
-
     /// Updates a file's mtime and data version after a change of its contents. The mtime always increases.
     pub(crate) fn modify(&mut self, at: Timespec) {
         self.mtime = time::advance(self.mtime, at);

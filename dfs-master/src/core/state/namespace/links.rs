@@ -55,10 +55,7 @@ impl Namespace {
             }
             None
         };
-        if ino.is_in_snapshot() {
-            return from(inode.parent).unwrap_or(Err(Status::Stale));
-        }
-        let results = self.parents(ino, &inode).take(LINKS_TRIED).filter_map(from);
+        let results = self.dirs_to_try(ino, &inode).filter_map(from);
         results.max_by_key(Result::is_ok).unwrap_or(Err(Status::Stale))
     }
 
@@ -79,11 +76,13 @@ impl Namespace {
             }
             None
         };
-        if ino.is_in_snapshot() {
-            from(inode.parent)
-        } else {
-            self.parents(ino, &inode).take(LINKS_TRIED).find_map(from)
-        }
+        self.dirs_to_try(ino, &inode).find_map(from)
+    }
+
+    /// Returns the directories from which to search for a path to the inode. A snapshot records only one.
+    fn dirs_to_try(&self, ino: Ino, inode: &Inode) -> impl Iterator<Item = Ino> + use<'_> {
+        let live = (!ino.is_in_snapshot()).then(|| self.parents(ino, inode).take(LINKS_TRIED));
+        live.into_iter().flatten().chain(ino.is_in_snapshot().then_some(inode.parent))
     }
 
     /// Counts a new name of a non-directory in `dir`. The caller stores the inode.

@@ -120,10 +120,7 @@ impl Namespace {
 
     /// Gives an inode the node's owner, permissions, times, extended attributes, goal and settings.
     pub(crate) fn copy_attributes(&mut self, ino: Ino, node: &Node) {
-        match &node.xattrs {
-            Some(all) => self.xattrs.insert(ino.0, Arc::clone(all)),
-            None => self.xattrs.remove(ino.0),
-        };
+        self.xattrs.set(ino.0, node.xattrs.clone());
         self.goals.set(ino, node.goal);
         self.set_settings(ino, node.settings.clone());
         let Inode { mode, uid, gid, atime, mtime, xattrs, .. } = node.inode;

@@ -3,7 +3,6 @@
 //! A limit refuses only a change that adds to the limited usage, so removals always work.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
@@ -16,6 +15,7 @@ use dfs_proto::units::BLOCK_SIZE;
 use super::usage::excess;
 use super::{Caller, Namespace, Reservations};
 use crate::core::state::ops::{NsCommand, Publish, Rename, Setattr, Share};
+use crate::core::state::table::set_entry;
 
 /// The usage that a change adds to each affected quota.
 pub(crate) type Growth = Vec<(Subject, Usage)>;
@@ -42,11 +42,7 @@ impl Namespace {
 
     /// Sets a quota. A limit without values removes it.
     pub(crate) fn set_quota(&mut self, subject: Subject, limit: Limit) {
-        if limit != Limit::default() {
-            Arc::make_mut(&mut self.quotas).insert(subject, limit);
-        } else if self.quotas.contains_key(&subject) {
-            Arc::make_mut(&mut self.quotas).remove(&subject);
-        }
+        set_entry(&mut self.quotas, subject, (limit != Limit::default()).then_some(limit));
     }
 
     /// Returns the subjects with a quota on the directory or above it, nearest first.
@@ -207,13 +203,11 @@ impl Namespace {
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => Ok(self.move_growth(op)),
             NsCommand::Setattr(op) => self.new_owner_growth(op),
             NsCommand::Share(op) => self.share_growth(op),
-            NsCommand::Setxattr(op) => Ok(match self.newly_allocated(op)? {
-                0 => Growth::new(),
-                bytes => each(
-                    self.byte_quotas(op.ino).map(|(subject, _)| subject),
-                    Usage { bytes, ..Usage::default() },
-                ),
-            }),
+            NsCommand::Setxattr(op) => {
+                let bytes = self.newly_allocated(op)?;
+                let quotas = (bytes > 0).then(|| self.byte_quotas(op.ino).map(|(subject, _)| subject));
+                Ok(each(quotas.into_iter().flatten(), Usage { bytes, ..Usage::default() }))
+            }
             _ => Ok(Growth::new()),
         }
     }
@@ -232,12 +226,8 @@ impl Namespace {
         Ok(each(self.quotas_of_new(parent, by)?, Usage { inodes: 1, ..Usage::default() }))
     }
 
-    /// Checks a new name in `parent`. Only an inode without a name adds to the usage.
-    pub(crate) fn check_first_name(&self, ino: Ino, parent: Ino) -> Result<(), Status> {
-        self.check_growth(self.first_name_growth(ino, parent)?)
-    }
-
-    fn first_name_growth(&self, ino: Ino, parent: Ino) -> Result<Growth, Status> {
+    /// Returns the growth for a new name in `parent`. Only an inode without a name adds to the usage.
+    pub(crate) fn first_name_growth(&self, ino: Ino, parent: Ino) -> Result<Growth, Status> {
         let inode = self.inode(ino)?;
         if inode.nlink > 0 {
             Ok(Growth::new())
@@ -314,10 +304,8 @@ impl Namespace {
         let new = blocks(op.from, op.from_index, inode.size.max(op.size_at_least));
         let old = self.chunk_at(op.ino, op.index)?.map_or(0, |_| blocks(op.ino, op.index, inode.size));
         let bytes = u64::from(new.saturating_sub(old)) * u64::from(BLOCK_SIZE);
-        let subjects = self
-            .payer_of(op.ino, &inode)
-            .into_iter()
-            .flat_map(|(dir, uid, gid)| self.quotas_on(dir, uid, gid));
+        let payer = self.payer_of(op.ino, &inode);
+        let subjects = payer.into_iter().flat_map(|(dir, uid, gid)| self.quotas_on(dir, uid, gid));
         Ok(each(subjects, Usage { bytes, ..Usage::default() }))
     }
 }

@@ -72,11 +72,7 @@ impl Namespace {
                 let size = self.intents.get(&ino).map_or(inode.size, |intent| intent.size);
                 (size, self.allocated_bytes(ino, inode) / STAT_BLOCK)
             }
-            FileKind::Symlink
-            | FileKind::Fifo
-            | FileKind::Socket
-            | FileKind::BlockDev
-            | FileKind::CharDev => (inode.size, 0),
+            _ => (inode.size, 0),
         };
         Attr {
             ino,
@@ -163,9 +159,8 @@ impl Namespace {
         if name == USAGE_XATTR {
             let Usage { inodes, length, bytes, trash_inodes, trash_bytes } = self.usage(ino)?;
             let live = format!("bytes={bytes} length={length} inodes={inodes}");
-            return Ok(XattrValue {
-                value: format!("{live} trash_bytes={trash_bytes} trash_inodes={trash_inodes}").into(),
-            });
+            let value = format!("{live} trash_bytes={trash_bytes} trash_inodes={trash_inodes}");
+            return Ok(XattrValue { value: value.into() });
         }
         Space::of(name)?;
         if !inode.xattrs {
@@ -182,10 +177,8 @@ impl Namespace {
     pub fn listxattr(&self, ino: Ino) -> Result<XattrNames, Status> {
         self.inode(ino)?;
         let names = self.xattrs_of(ino).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
-        let names = names
-            .filter(|name| ![InodeFlags::XATTR, dfs_proto::meta::ALLOCATED_XATTR].contains(name))
-            .map(Name::from)
-            .collect();
+        let is_listed = |name: &&[u8]| ![InodeFlags::XATTR, dfs_proto::meta::ALLOCATED_XATTR].contains(name);
+        let names = names.filter(is_listed).map(Name::from).collect();
         Ok(XattrNames { names, summary: self.xattr_summary(ino) })
     }
 
@@ -202,11 +195,8 @@ impl Namespace {
             }
             let parent = self.inode(at).ok()?.parent;
             let is_virtual = at == snapshots_dir(parent);
-            parts.push(if is_virtual {
-                SNAPSHOTS_DIR
-            } else {
-                self.entries(parent, 0).find(|it| it.ino == at)?.name
-            });
+            let entry = || self.entries(parent, 0).find(|entry| entry.ino == at);
+            parts.push(if is_virtual { SNAPSHOTS_DIR } else { entry()?.name });
             at = parent;
         }
         if parts.is_empty() {
@@ -252,14 +242,5 @@ impl Namespace {
         let inode = self.file(ino)?;
         let chunks = self.chunks_from(ino, &inode, first).take_while(|(index, _)| !index.is_spare());
         Ok(chunks.take(most).collect())
-    }
-
-    /// Returns the number of chunks in the file.
-    ///
-    /// # Errors
-    /// `Stale`, `IsDir`; `Invalid` if the inode is not a regular file.
-    pub fn chunk_count(&self, ino: Ino) -> Result<u64, Status> {
-        let inode = self.file(ino)?;
-        Ok(self.allocated_chunks(ino, &inode))
     }
 }

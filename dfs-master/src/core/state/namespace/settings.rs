@@ -16,10 +16,7 @@ impl Namespace {
     }
 
     pub(crate) fn set_settings(&mut self, ino: Ino, settings: Option<Arc<Settings>>) {
-        match settings.filter(|settings| **settings != Settings::default()) {
-            Some(settings) => self.settings.insert(ino.0, settings),
-            None => self.settings.remove(ino.0),
-        };
+        self.settings.set(ino.0, settings.filter(|settings| **settings != Settings::default()));
     }
 
     /// Gives an inode the goal and the settings of another.

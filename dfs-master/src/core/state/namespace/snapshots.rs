@@ -13,6 +13,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
+use crate::core::state::table::set_entry;
+
 /// The most snapshots in a cluster.
 pub const SNAPSHOTS_MAX: usize = 65_536;
 /// The tag of `.snapshots` directories. Snapshots use those below it in rotation. The sign bit of an inode number stays
@@ -211,11 +213,7 @@ impl Snapshots {
 
     /// Sets a schedule. The default removes it.
     pub(crate) fn set_schedule(&mut self, dir: Ino, schedule: Schedule) {
-        if schedule != Schedule::default() {
-            Arc::make_mut(&mut self.schedules).insert(dir, schedule);
-        } else if self.schedules.contains_key(&dir) {
-            Arc::make_mut(&mut self.schedules).remove(&dir);
-        }
+        set_entry(&mut self.schedules, dir, (schedule != Schedule::default()).then_some(schedule));
     }
 }
 

@@ -30,10 +30,8 @@ impl Namespace {
             }
             Squash::Root if inode.uid != 0 || may(STRANGER, STRANGER) => true,
             Squash::Root => {
-                let (users, groups) = self
-                    .acl(ino, &inode, AclKind::Access)
-                    .map(|acl| (acl.users, acl.groups))
-                    .unwrap_or_default();
+                let acl = self.acl(ino, &inode, AclKind::Access);
+                let (users, groups) = acl.map(|acl| (acl.users, acl.groups)).unwrap_or_default();
                 let mut groups = groups.iter().map(|group| group.id).chain([inode.gid]);
                 users.iter().any(|user| user.id != 0 && may(user.id, NOBODY))
                     || groups.any(|gid| gid != 0 && may(STRANGER, gid))

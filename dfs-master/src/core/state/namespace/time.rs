@@ -1,5 +1,6 @@
 //! Arithmetic on wall-clock timestamps, which may precede 1970 or exceed the range of 64-bit nanoseconds.
 
+use dfs_proto::meta::SetTime;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
@@ -8,6 +9,15 @@ const NS_PER_S: i128 = 1_000_000_000;
 /// Checks that the nanoseconds are below one second. Only such times enter the namespace.
 pub(crate) fn check_time(time: Timespec) -> Result<(), Status> {
     if time.nsec < 1_000_000_000 { Ok(()) } else { Err(Status::Invalid) }
+}
+
+/// Checks the times that a command sets, and its own.
+pub(crate) fn check_times(times: &[Option<SetTime>], now: Timespec) -> Result<(), Status> {
+    times.iter().flatten().map(|time| resolve_time(*time, now)).chain([now]).try_for_each(check_time)
+}
+
+pub(crate) fn resolve_time(time: SetTime, now: Timespec) -> Timespec {
+    if let SetTime::At(time) = time { time } else { now }
 }
 
 pub(crate) fn to_ns(time: Timespec) -> i128 {

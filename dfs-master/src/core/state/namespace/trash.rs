@@ -13,7 +13,7 @@ use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
 use super::{Authority, Guarded, Namespace};
-use crate::core::state::table::CowTable;
+use crate::core::state::table::{CowTable, set_entry};
 
 /// An entry. Checkpoints store this type.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -147,11 +147,7 @@ impl Trash {
     }
 
     pub(crate) fn set_retention(&mut self, dir: Ino, keep_s: Option<u64>) {
-        if let Some(keep_s) = keep_s {
-            Arc::make_mut(&mut self.retention).insert(dir, keep_s);
-        } else if self.retention.contains_key(&dir) {
-            Arc::make_mut(&mut self.retention).remove(&dir);
-        }
+        set_entry(&mut self.retention, dir, keep_s);
     }
 }
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::quotas::Growth;
 use super::usage::{Charge, combine, excess};
-use super::{Footprint, Inode, Namespace};
+use super::{Inode, Namespace};
 use crate::core::state::table::CowTable;
 
 /// An upload may have one part for each this many bytes, and one more. Each further part counts as an inode. It is the
@@ -47,18 +47,8 @@ impl Payer {
     }
 
     fn charge(self, parts: Usage) -> Charge {
-        let (Payer { dir, uid, gid, .. }, own, none) = (self, self.usage(parts), Footprint::default());
-        Charge {
-            dir: Some(dir),
-            is_part: false,
-            uid,
-            gid,
-            own,
-            tree: own,
-            own_footprint: none,
-            tree_footprint: none,
-            promised: 0,
-        }
+        let (Payer { dir, uid, gid, .. }, own) = (self, self.usage(parts));
+        Charge { dir: Some(dir), uid, gid, own, tree: own, ..Charge::default() }
     }
 }
 
@@ -100,10 +90,7 @@ impl Uploads {
         if let Some(new) = upload.and_then(|upload| upload.payer) {
             Arc::make_mut(&mut self.by_payer).insert((new.dir, dir));
         }
-        match upload {
-            Some(upload) => self.table.insert(dir.0, upload),
-            None => self.table.remove(dir.0),
-        };
+        self.table.set(dir.0, upload);
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct Totals {
 }
 
 /// One inode's contribution to the totals.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Charge {
     /// `None` for the root.
     pub(crate) dir: Option<Ino>,
@@ -92,11 +92,7 @@ pub(super) fn excess(a: Usage, b: Usage) -> Usage {
 
 fn add(table: &mut CowTable<Usage>, key: u64, delta: Usage) {
     let sum = combine(table.get(key).copied().unwrap_or_default(), delta, u64::wrapping_add);
-    if sum == Usage::default() {
-        table.remove(key);
-    } else {
-        table.insert(key, sum);
-    }
+    table.set(key, (sum != Usage::default()).then_some(sum));
 }
 
 impl Totals {
@@ -159,11 +155,8 @@ impl Namespace {
 
     /// Returns the usage of the inode alone, as if it had a name.
     pub(crate) fn size_of(&self, ino: Ino, inode: &Inode) -> Usage {
-        let (length, bytes) = if inode.kind == FileKind::File {
-            (inode.size, self.allocated_bytes(ino, inode))
-        } else {
-            (0, 0)
-        };
+        let is_file = inode.kind == FileKind::File;
+        let (length, bytes) = if is_file { (inode.size, self.allocated_bytes(ino, inode)) } else { (0, 0) };
         Usage { inodes: 1, length, bytes, ..Usage::default() }
     }
 

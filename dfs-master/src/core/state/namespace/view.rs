@@ -12,6 +12,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::block_counts::FileBlocks;
 use super::directory::cookies_of;
+use super::history::OldEntry;
 use super::node::Node;
 use super::snapshots::{Snapshot, Snapshots, is_snapshots_dir, snapshots_dir};
 use super::{Inode, NameEntry, Namespace, Xattrs};
@@ -176,10 +177,9 @@ impl Namespace {
             };
             while saved.next_if(|((later, _), _)| *later == cookie).is_some() {}
             live.next_if(|entry| entry.cookie == cookie);
-            Some((
-                cookie,
-                old.as_ref().map(|old| NameEntry { cookie, ino: old.ino, kind: old.kind, name: &old.name }),
-            ))
+            let entry =
+                |old: &'a OldEntry| NameEntry { cookie, ino: old.ino, kind: old.kind, name: &old.name };
+            Some((cookie, old.as_ref().map(entry)))
         });
         merged.map(|(cookie, entry)| {
             let existed = entry.filter(|entry| entry.ino.0 < snapshot.next_ino);

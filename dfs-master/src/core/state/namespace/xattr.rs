@@ -132,10 +132,7 @@ impl Namespace {
 
     /// Stores an attribute without updating the inode's `xattrs` flag.
     pub(super) fn keep_xattr(&mut self, ino: Ino, name: &[u8], value: &[u8]) {
-        if !self.xattrs.contains(ino.0) {
-            self.xattrs.insert(ino.0, Xattrs::default());
-        }
-        let Some(all) = self.xattrs.get_mut(ino.0) else { return };
+        let all = self.xattrs.get_or_default(ino.0);
         Arc::make_mut(all).insert(Arc::from(name), Arc::from(value));
         if matches!(name, acl::ACCESS | acl::DEFAULT) {
             *all = self.xattr_cache.share(std::mem::take(all));

@@ -9,9 +9,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
-use super::mkdir::MKDIR_MODE;
-use super::node::NewNode;
-use super::symlink::check_target;
+use super::create::{MKDIR_MODE, check_target};
+use super::node::{NewNode, add_entry};
 use crate::core::state::namespace::{Caller, Inode, Namespace, Payload, Xattrs, has_goal};
 
 /// Has the effect of `Create`, `Mkdir` or `Symlink`, but under the number of an empty orphan, whose chunks it keeps.
@@ -59,13 +58,10 @@ impl Bind {
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
         let (inode, acls) = self.check(ns)?;
-        let (ino, is_dir) = (self.ino, self.kind == FileKind::Dir);
+        let ino = self.ino;
         ns.orphans.remove(ino.0);
         ns.inodes.set(ino, &inode);
-        match acls {
-            Some(acls) => _ = ns.xattrs.insert(ino.0, ns.xattr_cache.share(acls)),
-            None => _ = ns.xattrs.remove(ino.0),
-        }
+        ns.xattrs.set(ino.0, acls.map(|acls| ns.xattr_cache.share(acls)));
         ns.goals.remove(ino);
         ns.set_settings(ino, None);
         if has_goal(self.kind) {
@@ -74,12 +70,8 @@ impl Bind {
         if let Some(target) = &self.target {
             ns.symlinks.insert(ino.0, Arc::from(target.as_slice()));
         }
-        ns.edit_entry(self.parent, &self.name, |entries| entries.insert(&self.name, ino, self.kind));
-        ns.directory_count += u64::from(is_dir);
-        ns.update(self.parent, |dir| {
-            dir.touch(self.now);
-            dir.nlink += u32::from(is_dir);
-        });
+        add_entry(ns, self.parent, &self.name, (ino, self.kind), self.now);
+        ns.directory_count += u64::from(self.kind == FileKind::Dir);
         Ok(ns.attr(ino, &inode))
     }
 }

@@ -19,9 +19,7 @@ pub struct SetChunk {
 impl SetChunk {
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         let inode = ns.file(self.ino)?;
-        if ns.intent(self.ino).is_some() {
-            return Err(Status::Recovering);
-        }
+        ns.check_no_intent(self.ino)?;
         let (last, _) = ns.chunk_size.locate(FILE_SIZE_MAX - 1);
         if self.index > last && !self.index.is_spare() {
             return Err(Status::TooBig);
@@ -52,9 +50,7 @@ pub struct ClearChunk {
 impl ClearChunk {
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         let inode = ns.file(self.ino)?;
-        if ns.intent(self.ino).is_some() {
-            return Err(Status::Recovering);
-        }
+        ns.check_no_intent(self.ino)?;
         if ns.chunk_at(self.ino, self.index)? == Some(self.chunk) { Ok(inode) } else { Err(Status::NoChunk) }
     }
 

@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{FILE_SIZE_MAX, Timespec};
 use serde::{Deserialize, Serialize};
 
-use crate::core::state::namespace::{Inode, Namespace, S_ISGID, S_ISUID, S_IXGRP, check_time};
+use crate::core::state::namespace::{Inode, Namespace, S_ISGID, S_ISUID, S_IXGRP, check_times, resolve_time};
 
 /// A writer's update of a file's size and times.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,8 +35,7 @@ pub(super) fn check_epoch(ns: &Namespace, ino: Ino, inode: &Inode, epoch: SizeEp
         std::cmp::Ordering::Less if planted!(OldEpochCommit) => Ok(()),
         // A higher epoch comes from a truncation that was lost with the log's tail in a power failure of the master.
         std::cmp::Ordering::Less | std::cmp::Ordering::Greater => Err(Status::OldEpoch),
-        std::cmp::Ordering::Equal if ns.intent(ino).is_some() => Err(Status::Recovering),
-        std::cmp::Ordering::Equal => Ok(()),
+        std::cmp::Ordering::Equal => ns.check_no_intent(ino),
     }
 }
 
@@ -58,13 +57,11 @@ impl Commit {
 
     /// Validates the command and returns the updated inode.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
-        for time in [self.atime, self.mtime].into_iter().flatten().chain([SetTime::At(self.now)]) {
-            check_time(self.resolve(time))?;
-        }
+        check_times(&[self.atime, self.mtime], self.now)?;
         let writes = self.writes();
         let mut inode = if writes { ns.file(self.ino)? } else { ns.inode(self.ino)? };
         if let Some(atime) = self.atime {
-            inode.atime = self.resolve(atime);
+            inode.atime = resolve_time(atime, self.now);
         }
         if !writes {
             return Ok(inode);
@@ -77,7 +74,7 @@ impl Commit {
             inode.size = inode.size.max(size);
         }
         if let Some(mtime) = self.mtime {
-            inode.modify(self.resolve(mtime));
+            inode.modify(resolve_time(mtime, self.now));
         }
         if self.clear_privileges {
             inode.mode &= !S_ISUID;
@@ -87,13 +84,6 @@ impl Commit {
         }
         inode.ctime = self.now;
         Ok(inode)
-    }
-
-    fn resolve(&self, time: SetTime) -> Timespec {
-        match time {
-            SetTime::Now => self.now,
-            SetTime::At(time) => time,
-        }
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {

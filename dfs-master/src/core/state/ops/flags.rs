@@ -34,10 +34,9 @@ impl Namespace {
                 self.forbid(op.parent, IMMUTABLE)?;
                 self.forbid(op.ino, PROTECTED)
             }
-            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => {
+            NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) | NsCommand::Rmdir(op) => {
                 self.check_removal_flags(op.parent, &op.name)
             }
-            NsCommand::Rmdir(op) => self.check_removal_flags(op.parent, &op.name),
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
                 self.check_removal_flags(op.parent, &op.name)?;
                 self.check_removal_flags(op.new_parent, &op.new_name)?;

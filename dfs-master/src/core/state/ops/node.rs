@@ -75,14 +75,34 @@ pub(super) fn add_name(ns: &mut Namespace, ino: Ino, parent: Ino, name: &[u8], n
     inode.ctime = now;
     ns.orphans.remove(ino.0);
     ns.inodes.set(ino, &inode);
-    ns.edit_entry(parent, name, |entries| entries.insert(name, ino, inode.kind));
-    ns.update(parent, |dir| {
-        dir.touch(now);
-        dir.nlink += u32::from(is_dir);
-    });
+    add_entry(ns, parent, name, (ino, inode.kind), now);
 }
 
-impl NewNode<'_> {
+/// Adds an entry to a directory, and updates the directory's times and link count.
+pub(super) fn add_entry(
+    ns: &mut Namespace,
+    dir: Ino,
+    name: &[u8],
+    (ino, kind): (Ino, FileKind),
+    now: Timespec,
+) {
+    ns.edit_entry(dir, name, |entries| entries.insert(name, ino, kind));
+    ns.touch_dir(dir, now, kind == FileKind::Dir, false);
+}
+
+impl<'a> NewNode<'a> {
+    /// Describes an empty inode.
+    pub(super) fn new(
+        parent: Ino,
+        name: &'a [u8],
+        kind: FileKind,
+        mode: NewMode,
+        now: Timespec,
+        by: &'a Caller,
+    ) -> NewNode<'a> {
+        NewNode { parent, name, kind, mode, payload: Payload::Nothing, size: 0, now, by }
+    }
+
     /// Validates the creation. Returns the new inode and the ACLs that it inherits.
     pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Option<Xattrs>), Status> {
         check_time(self.now)?;
@@ -134,16 +154,19 @@ impl NewNode<'_> {
         ino
     }
 
+    /// Stores the inode as an orphan.
+    pub(super) fn store_orphan(&self, ns: &mut Namespace, inode: Inode, lists: Option<Xattrs>) -> Attr {
+        let inode = Inode { nlink: 0, ..inode };
+        let ino = self.store(ns, &inode, lists);
+        ns.orphans.insert(ino.0, ());
+        ns.attr(ino, &inode)
+    }
+
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
         let (inode, lists) = self.check(ns)?;
         let ino = self.store(ns, &inode, lists);
-        ns.edit_entry(self.parent, self.name, |entries| entries.insert(self.name, ino, self.kind));
-        let is_dir = self.kind == FileKind::Dir;
-        ns.directory_count += u64::from(is_dir);
-        ns.update(self.parent, |dir| {
-            dir.touch(self.now);
-            dir.nlink += u32::from(is_dir);
-        });
+        add_entry(ns, self.parent, self.name, (ino, self.kind), self.now);
+        ns.directory_count += u64::from(self.kind == FileKind::Dir);
         Ok(ns.attr(ino, &inode))
     }
 }

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::node::{NewNode, may_add};
 use super::removal::{Victim, lose_name};
 use crate::core::state::namespace::{
-    Caller, Inode, Namespace, Payload, Removal, S_ISGID, S_ISUID, SEARCH, Space, WRITE, Xattrs, check_name,
-    check_time, fits,
+    Caller, Inode, Namespace, Removal, S_ISGID, S_ISUID, SEARCH, Space, WRITE, Xattrs, check_name,
+    check_time, check_times, fits, resolve_time,
 };
 
 /// Creates an orphan that inherits from `parent`, and takes the goal of the file that it is going to replace.
@@ -123,8 +123,7 @@ fn check_target(
 
 impl Stage {
     fn node(&self) -> NewNode<'_> {
-        let Stage { parent, mode, now, ref by, .. } = *self;
-        NewNode { parent, name: b"", kind: FileKind::File, mode, payload: Payload::Nothing, size: 0, now, by }
+        NewNode::new(self.parent, b"", FileKind::File, self.mode, self.now, &self.by)
     }
 
     /// Returns the inode that the new file would replace now.
@@ -143,29 +142,23 @@ impl Stage {
                 ns.may(&self.by, self.parent, &dir, WRITE | SEARCH)?;
             }
         }
-        let (inode, acls) = self.node().inode_in(ns, &dir)?;
-        Ok((Inode { nlink: 0, ..inode }, acls))
+        self.node().inode_in(ns, &dir)
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
         let (inode, acls) = self.check(ns)?;
-        let ino = self.node().store(ns, &inode, acls);
-        ns.orphans.insert(ino.0, ());
+        let attr = self.node().store_orphan(ns, inode, acls);
         if let Some(old) = self.replaces(ns) {
-            ns.inherit_settings(ino, old);
+            ns.inherit_settings(attr.ino, old);
         }
-        Ok(ns.attr(ino, &inode))
+        Ok(attr)
     }
 }
 
 impl Publish {
-    fn mtime(&self) -> Option<Timespec> {
-        self.mtime.map(|time| if let SetTime::At(time) = time { time } else { self.now })
-    }
-
     /// Returns the file that will be replaced.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Option<Victim>, Status> {
-        self.mtime().into_iter().chain([self.now]).try_for_each(check_time)?;
+        check_times(&[self.mtime], self.now)?;
         let inode = ns.file(self.ino)?;
         if inode.nlink > 0 || ns.trash.holds(self.ino) {
             return Err(Status::Invalid);
@@ -174,9 +167,7 @@ impl Publish {
             return Err(Status::NotPermitted);
         }
         ns.forbid(self.ino, InodeFlags::PROTECTED)?;
-        if ns.intent(self.ino).is_some() {
-            return Err(Status::Recovering);
-        }
+        ns.check_no_intent(self.ino)?;
         self.check_xattr(ns)?;
         let old = check_target(ns, (self.parent, &self.name), self.condition, &self.by)?;
         if inode.size == self.size { Ok(old) } else { Err(Status::Io) }
@@ -200,9 +191,9 @@ impl Publish {
         if let Some((name, value)) = &self.xattr {
             ns.put_xattr(self.ino, &mut inode, name, value);
         }
-        if let Some(mtime) = self.mtime() {
+        if let Some(mtime) = self.mtime {
             // The publisher knows the data version in advance, and can put it into the extended attribute.
-            (inode.mtime, inode.data_version) = (mtime, 0);
+            (inode.mtime, inode.data_version) = (resolve_time(mtime, self.now), 0);
         }
         if let Some(old) = &old {
             self.inherit(ns, &mut inode, old);
@@ -217,7 +208,7 @@ impl Publish {
             Some(_) => entries.replace(&self.name, self.ino, FileKind::File),
             None => entries.insert(&self.name, self.ino, FileKind::File),
         });
-        ns.update(self.parent, |dir| dir.touch(self.now));
+        ns.touch_dir(self.parent, self.now, false, false);
         let removal =
             Removal { parent: self.parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
         let replaced = old.map(|old| lose_name(ns, old, &self.name, removal));

@@ -35,22 +35,15 @@ impl Victim {
 
     /// Checks that a directory has neither entries nor snapshots.
     pub(super) fn check_empty(&self, ns: &Namespace) -> Result<(), Status> {
-        let has_entries = !ns.directories.get(self.ino.0).is_none_or(Directory::is_empty);
-        if has_entries || ns.snapshots.listed(self.ino).next().is_some() {
-            Err(Status::NotEmpty)
-        } else {
-            Ok(())
-        }
+        let is_empty = ns.directories.get(self.ino.0).is_none_or(Directory::is_empty);
+        (is_empty && ns.snapshots.listed(self.ino).next().is_none()).ok_or(Status::NotEmpty)
     }
 }
 
 /// Removes the victim's entry from its directory.
 pub(super) fn remove_name(ns: &mut Namespace, victim: Victim, name: &[u8], removal: Removal) -> Removed {
     ns.edit_entry(removal.parent, name, |entries| entries.remove(name));
-    ns.update(removal.parent, |dir| {
-        dir.touch(removal.now);
-        dir.nlink = dir.nlink.saturating_sub(u32::from(victim.is_dir()));
-    });
+    ns.touch_dir(removal.parent, removal.now, false, victim.is_dir());
     lose_name(ns, victim, name, removal)
 }
 

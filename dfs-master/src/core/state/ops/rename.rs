@@ -99,10 +99,8 @@ impl Rename {
         if self.parent == self.new_parent {
             return Ok(());
         }
-        for moved in [Some(source), exchanged].into_iter().flatten() {
-            if moved.is_dir() {
-                ns.may(&self.by, moved.ino, &moved.inode, WRITE)?;
-            }
+        for moved in [Some(source), exchanged].into_iter().flatten().filter(Victim::is_dir) {
+            ns.may(&self.by, moved.ino, &moved.inode, WRITE)?;
         }
         if new_dir.nlink == u32::MAX || source.dir.nlink == u32::MAX {
             return Err(Status::TooManyLinks);
@@ -126,16 +124,8 @@ impl Rename {
         });
         ns.edit_entry(self.parent, &self.name, |entries| entries.remove(&self.name));
         self.arrive(ns, ino, self.parent, self.new_parent);
-        let is_dir = u32::from(source.is_dir());
-        ns.update(self.parent, |dir| {
-            dir.touch(self.now);
-            dir.nlink = dir.nlink.saturating_sub(is_dir);
-        });
-        let lost = u32::from(target.is_some_and(|target| target.is_dir()));
-        ns.update(self.new_parent, |dir| {
-            dir.touch(self.now);
-            dir.nlink = (dir.nlink + is_dir).saturating_sub(lost);
-        });
+        ns.touch_dir(self.parent, self.now, false, source.is_dir());
+        ns.touch_dir(self.new_parent, self.now, source.is_dir(), target.is_some_and(|it| it.is_dir()));
         let removal =
             Removal { parent: self.new_parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
         let replaced = target.map(|target| lose_name(ns, target, &self.new_name, removal));
@@ -144,32 +134,20 @@ impl Rename {
     }
 
     fn exchange(&self, ns: &mut Namespace, source: Victim, target: Victim) -> Renamed {
-        ns.edit_entry(self.new_parent, &self.new_name, |entries| {
-            entries.replace(&self.new_name, source.ino, source.inode.kind);
-        });
-        ns.edit_entry(self.parent, &self.name, |entries| {
-            entries.replace(&self.name, target.ino, target.inode.kind)
-        });
+        for (dir, name, new) in [(self.new_parent, &self.new_name, source), (self.parent, &self.name, target)]
+        {
+            ns.edit_entry(dir, name, |entries| entries.replace(name, new.ino, new.inode.kind));
+        }
         self.arrive(ns, source.ino, self.parent, self.new_parent);
         self.arrive(ns, target.ino, self.new_parent, self.parent);
-        let (gone, come) = (u32::from(source.is_dir()), u32::from(target.is_dir()));
-        ns.update(self.parent, |dir| {
-            dir.touch(self.now);
-            dir.nlink = (dir.nlink + come).saturating_sub(gone);
-        });
-        ns.update(self.new_parent, |dir| {
-            dir.touch(self.now);
-            dir.nlink = (dir.nlink + gone).saturating_sub(come);
-        });
+        ns.touch_dir(self.parent, self.now, target.is_dir(), source.is_dir());
+        ns.touch_dir(self.new_parent, self.now, source.is_dir(), target.is_dir());
         Renamed { ino: source.ino, replaced: None }
     }
 
     fn arrive(&self, ns: &mut Namespace, ino: Ino, from: Ino, parent: Ino) {
         ns.move_link(ino, from, parent);
-        ns.update(ino, |inode| {
-            inode.ctime = self.now;
-            inode.parent = parent;
-        });
+        ns.update(ino, |inode| (inode.ctime, inode.parent) = (self.now, parent));
     }
 }
 

@@ -6,7 +6,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
-use crate::core::state::namespace::{Caller, Inode, MODE_MASK, Namespace, S_ISGID, WRITE, check_time};
+use crate::core::state::namespace::{
+    Caller, Inode, MODE_MASK, Namespace, S_ISGID, WRITE, check_times, resolve_time,
+};
 
 /// Changes the attributes that are not `None`. The size has its own commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,14 +30,11 @@ impl Setattr {
     /// Validates the command and returns the updated inode.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         let inode = ns.inode(self.ino)?;
-        let times = [self.atime, self.mtime].into_iter().flatten();
-        for time in times.chain([SetTime::At(self.now)]) {
-            check_time(self.resolve(time))?;
-        }
+        check_times(&[self.atime, self.mtime], self.now)?;
         self.check_owner(&inode)?;
         let mode = self.new_mode(&inode)?;
-        self.check_times(ns, &inode)?;
-        if *self == (Setattr { now: self.now, by: self.by.clone(), ..Setattr::nothing(self.ino) }) {
+        self.may_set_times(ns, &inode)?;
+        if let Setattr { mode: None, uid: None, gid: None, atime: None, mtime: None, .. } = self {
             return Ok(inode);
         }
         let pins_version = self.mtime.is_some() && ns.keeps_data_versions;
@@ -44,31 +43,11 @@ impl Setattr {
             data_version: if pins_version { inode.pinned_data_version() } else { inode.data_version },
             uid: self.uid.unwrap_or(inode.uid),
             gid: self.gid.unwrap_or(inode.gid),
-            atime: self.atime.map_or(inode.atime, |time| self.resolve(time)),
-            mtime: self.mtime.map_or(inode.mtime, |time| self.resolve(time)),
+            atime: self.atime.map_or(inode.atime, |time| resolve_time(time, self.now)),
+            mtime: self.mtime.map_or(inode.mtime, |time| resolve_time(time, self.now)),
             ctime: self.now,
             ..inode
         })
-    }
-
-    fn nothing(ino: Ino) -> Setattr {
-        Setattr {
-            ino,
-            mode: None,
-            uid: None,
-            gid: None,
-            atime: None,
-            mtime: None,
-            now: Timespec::default(),
-            by: Caller::default(),
-        }
-    }
-
-    fn resolve(&self, time: SetTime) -> Timespec {
-        match time {
-            SetTime::Now => self.now,
-            SetTime::At(time) => time,
-        }
     }
 
     /// Checks a change of owner or group. Without a capability, an owner may only choose among its own groups.
@@ -80,9 +59,7 @@ impl Setattr {
         if owns && self.by.is_capable() {
             return Ok(());
         }
-        if let Some(uid) = self.uid
-            && !(owns && uid == inode.uid)
-        {
+        if self.uid.is_some_and(|uid| !owns || uid != inode.uid) {
             return Err(Status::NotPermitted);
         }
         if let Some(gid) = self.gid
@@ -115,13 +92,12 @@ impl Setattr {
     }
 
     /// Checks a change of times. Setting both to now needs only write permission. Any other change needs ownership.
-    fn check_times(&self, ns: &Namespace, inode: &Inode) -> Result<(), Status> {
+    fn may_set_times(&self, ns: &Namespace, inode: &Inode) -> Result<(), Status> {
         match (self.atime, self.mtime) {
             (None, None) => Ok(()),
-            (Some(SetTime::Now), Some(SetTime::Now)) if self.by.owns(inode) => Ok(()),
+            _ if self.by.owns(inode) => Ok(()),
             (Some(SetTime::Now), Some(SetTime::Now)) => ns.may(&self.by, self.ino, inode, WRITE),
-            (Some(_), _) | (_, Some(_)) if self.by.owns(inode) => Ok(()),
-            (Some(_), _) | (_, Some(_)) => Err(Status::NotPermitted),
+            _ => Err(Status::NotPermitted),
         }
     }
 

@@ -34,9 +34,7 @@ impl Share {
         let mut inode = ns.file(self.ino)?;
         ns.file(self.from)?;
         check_epoch(ns, self.ino, &inode, self.size_epoch)?;
-        if ns.intent(self.from).is_some() {
-            return Err(Status::Recovering);
-        }
+        ns.check_no_intent(self.from)?;
         if self.size_at_least > FILE_SIZE_MAX {
             return Err(Status::TooBig);
         }

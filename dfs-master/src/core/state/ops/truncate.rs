@@ -96,9 +96,7 @@ impl Namespace {
         if size > FILE_SIZE_MAX {
             return Err(Status::TooBig);
         }
-        if self.intents.contains_key(&ino) {
-            return Err(Status::Recovering);
-        }
+        self.check_no_intent(ino)?;
         let (index, from) = self.chunk_size.locate(size);
         // An unchanged size needs zeroing too, because uncommitted writes beyond it must be truncated.
         if size > inode.size || from == 0 {
@@ -115,12 +113,9 @@ impl Namespace {
         let mut dropped = Vec::new();
         // When a file grows, keep the chunks beyond its end. They belong to uncommitted writes.
         let shrinks = size <= inode.size;
-        if shrinks {
-            let first = ChunkIndex(self.chunk_size.chunks_for(size));
-            dropped = self.take_chunks(ino, &mut inode, first);
-        }
         inode.size = size;
         if shrinks {
+            dropped = self.take_chunks(ino, &mut inode, ChunkIndex(self.chunk_size.chunks_for(size)));
             self.trim_allocation(ino, &mut inode);
         }
         inode.modify(now);
@@ -167,11 +162,8 @@ impl Truncate {
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
         let (inode, old) = (self.check(ns)?, ns.file(self.ino)?);
         let keeps_data = self.size >= old.size && inode.size_epoch == old.size_epoch;
-        assert!(
-            keeps_data || inode.size_epoch > old.size_epoch,
-            "I21: {} shrinks within a size epoch",
-            self.ino
-        );
+        let is_new_epoch = inode.size_epoch > old.size_epoch;
+        assert!(keeps_data || is_new_epoch, "I21: {} shrinks within a size epoch", self.ino);
         if self.size == 0 {
             ns.keep_contents(self.ino, self.now, self.by.caller.uid);
         }

@@ -26,7 +26,7 @@ impl Namespace {
         if self.subtrees.marking().is_some() {
             return Err(Status::Recovering);
         }
-        if stays_inside { self.check_first_name(ino, parent) } else { Err(CROSS_EXPORT) }
+        if stays_inside { self.check_growth(self.first_name_growth(ino, parent)?) } else { Err(CROSS_EXPORT) }
     }
 
     pub(crate) fn undelete(&mut self, request: &Undelete, by: &Caller, now: Timespec) -> Result<(), Status> {

@@ -1,12 +1,13 @@
-//! Removes a name of anything but a directory.
+//! Removes a name.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileVersion, Name, Removed};
+use dfs_proto::meta::{FileVersion, Name};
 use dfs_proto::protect::Cause;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
+use super::NsOutcome;
 use super::removal::{Victim, remove_name};
 use crate::core::state::namespace::{Caller, Namespace, Removal, check_time};
 
@@ -19,6 +20,9 @@ pub struct Unlink {
     pub by: Caller,
 }
 
+/// Removes an empty directory. Its record has the same fields.
+pub type Rmdir = Unlink;
+
 impl Unlink {
     pub(super) fn check(&self, ns: &Namespace) -> Result<Victim, Status> {
         check_time(self.now)?;
@@ -26,10 +30,15 @@ impl Unlink {
         if victim.is_dir() { Err(Status::IsDir) } else { Ok(victim) }
     }
 
-    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Removed, Status> {
-        let victim = self.check(ns)?;
+    pub(super) fn check_dir(&self, ns: &Namespace) -> Result<Victim, Status> {
+        check_time(self.now)?;
+        let victim = Victim::find(ns, self.parent, &self.name, &self.by)?;
+        if victim.is_dir() { victim.check_empty(ns).map(|()| victim) } else { Err(Status::NotDir) }
+    }
+
+    pub(super) fn remove(&self, victim: Victim, ns: &mut Namespace) -> NsOutcome {
         let removal = Removal { parent: self.parent, cause: Cause::Deleted, now: self.now, uid: self.by.uid };
-        Ok(remove_name(ns, victim, &self.name, removal))
+        NsOutcome::Removed(remove_name(ns, victim, &self.name, removal))
     }
 }
 
@@ -56,10 +65,5 @@ impl UnlinkIf {
         self.check_name(unlink, ns)?;
         let is_same = ns.getattr(self.ino).is_ok_and(|attr| attr.nlink > 0 && attr.version() == self.version);
         if is_same { Ok(()) } else { Err(Status::Busy) }
-    }
-
-    pub(super) fn apply(&self, unlink: &Unlink, ns: &mut Namespace) -> Result<Removed, Status> {
-        self.check(unlink, ns)?;
-        unlink.apply(ns)
     }
 }

@@ -10,14 +10,8 @@ use crate::core::state::namespace::{Inode, Namespace, Payload};
 fn node(rename: &Rename) -> NewNode<'_> {
     let Rename { parent, ref name, now, ref by, .. } = *rename;
     NewNode {
-        parent,
-        name,
-        kind: FileKind::CharDev,
-        mode: 0.into(),
         payload: Payload::Device(0),
-        size: 0,
-        now,
-        by,
+        ..NewNode::new(parent, name, FileKind::CharDev, 0.into(), now, by)
     }
 }
 

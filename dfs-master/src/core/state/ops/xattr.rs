@@ -105,12 +105,11 @@ impl Removexattr {
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<(), Status> {
         let mut inode = self.check(ns)?;
-        if !self.exists(ns) {
-            return Ok(());
+        if self.exists(ns) {
+            ns.take_xattr(self.ino, &mut inode, &self.name);
+            inode.ctime = self.now;
+            ns.inodes.set(self.ino, &inode);
         }
-        ns.take_xattr(self.ino, &mut inode, &self.name);
-        inode.ctime = self.now;
-        ns.inodes.set(self.ino, &inode);
         Ok(())
     }
 }

@@ -32,12 +32,9 @@ impl State {
             let is_new = previous.replace(settings) != Some(settings);
             is_new.then(|| Entry::Settings(settings.as_changes())).into_iter().chain([Entry::Inode(ino)])
         });
+        let stripes = stripes.map(|(id, stripe)| Entry::Stripe(id, stripe));
         let hot_class = self.storage.hot_class.clone().map(Entry::HotClass);
-        hot_class
-            .into_iter()
-            .chain(reserved)
-            .chain(stripes.map(|(id, stripe)| Entry::Stripe(id, stripe)))
-            .chain(settings)
+        hot_class.into_iter().chain(reserved).chain(stripes).chain(settings)
     }
 
     /// Returns whether the state has anything that a master without storage classes would lose.
@@ -62,10 +59,9 @@ impl StorageReader {
             Entry::HotClass(class) => state.storage.hot_class = Some(class),
             Entry::Reserved(id, server) => _ = Arc::make_mut(&mut state.storage.reserved).insert(id, server),
             Entry::Stripe(id, stripe) => {
-                state.chunks.get(id).filter(|meta| !meta.open && stripe.is_sound())?;
-                state
-                    .chunks
-                    .update(id, |meta| meta.layout = Layout::new(*meta.layout.replicas(), Some(stripe)));
+                let meta = state.chunks.get(id).filter(|meta| !meta.open && stripe.is_sound())?;
+                let layout = Layout::new(*meta.layout.replicas(), Some(stripe));
+                state.chunks.update(id, |meta| meta.layout = layout);
             }
             Entry::Settings(changes) => {
                 let settings = Settings::default().changed_by(&changes);

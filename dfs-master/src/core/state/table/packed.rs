@@ -73,17 +73,13 @@ impl Packed {
         right.ends.reserve_exact(self.len() - at);
         right.bytes.reserve_exact(self.bytes.len() - self.start(at));
         for from in at..self.len() {
-            right.push(self.get(from));
+            right.insert(from - at, self.get(from));
         }
         self.bytes.truncate(self.start(at));
         self.ends.truncate(at);
         self.bytes.shrink_to_fit();
         self.ends.shrink_to_fit();
         right
-    }
-
-    pub(crate) fn push(&mut self, record: &[u8]) {
-        self.insert(self.len(), record);
     }
 
     /// Writes `record` over `start..end`, which is record `at`, and moves the ends from there on.

@@ -68,6 +68,11 @@ impl<P> Node<P> {
         self.used[position.word] >> position.bit & 1 == 1
     }
 
+    /// Returns the page's index in `pages`, if it exists.
+    fn find(&self, position: Position) -> Option<usize> {
+        self.has(position).then(|| self.rank(position))
+    }
+
     fn rank(&self, position: Position) -> usize {
         let before: u32 = self.used[..position.word].iter().map(|word| word.count_ones()).sum();
         before as usize + super::rank(self.used[position.word], position.bit)
@@ -94,10 +99,7 @@ impl<P: Page> Tree<P> {
     pub(crate) fn page(&self, id: u64) -> Option<(&P, u32)> {
         let position = Position::of(id);
         let node = &self.roots[self.root(position.root).ok()?].1;
-        if !node.has(position) {
-            return None;
-        }
-        Some((&**node.pages.get(node.rank(position))?, position.slot))
+        Some((&**node.pages.get(node.find(position)?)?, position.slot))
     }
 
     /// Like [`Tree::page`], but mutable. Copies the node and the page if they are shared.
@@ -105,10 +107,7 @@ impl<P: Page> Tree<P> {
         let position = Position::of(id);
         let root = self.root(position.root).ok()?;
         let node = Arc::make_mut(&mut self.roots[root].1);
-        if !node.has(position) {
-            return None;
-        }
-        let at = node.rank(position);
+        let at = node.find(position)?;
         Some((Arc::make_mut(node.pages.get_mut(at)?), position.slot))
     }
 
@@ -134,10 +133,7 @@ impl<P: Page> Tree<P> {
         let position = Position::of(id);
         let Ok(root) = self.root(position.root) else { return };
         let node = Arc::make_mut(&mut self.roots[root].1);
-        if !node.has(position) {
-            return;
-        }
-        let at = node.rank(position);
+        let Some(at) = node.find(position) else { return };
         debug_assert!(node.pages[at].is_empty(), "a page with entries is not dropped");
         node.pages.remove(at);
         node.used[position.word] &= !(1 << position.bit);

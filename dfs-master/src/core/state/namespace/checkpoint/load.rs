@@ -11,10 +11,9 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use super::super::varint::Reader;
-use super::super::{Directory, INO_END, Namespace, Payload, check_name, has_goal};
+use super::super::{INO_END, Namespace, Payload, check_name, has_goal};
 use super::{Section, VERSION};
 use crate::core::state::ops::{Boundary, Intent};
-use crate::core::state::table::CowTable;
 
 /// Why a namespace cannot be loaded from its blocks.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -31,7 +30,6 @@ pub struct NamespaceReader {
     /// `None` until the header has been read.
     namespace: Option<Namespace>,
     blocks: u64,
-    entries: u64,
     /// The end marker has been read.
     complete: bool,
 }
@@ -45,12 +43,11 @@ enum Fault {
 /// The fault for a truncated item or a number out of range.
 const TORN: Fault = Fault::Damaged("an item cannot be decoded");
 
-impl NamespaceReader {
-    #[must_use]
-    pub fn new() -> NamespaceReader {
-        NamespaceReader::default()
-    }
+fn require(is_valid: bool, otherwise: &'static str) -> Result<(), Fault> {
+    is_valid.ok_or(Fault::Damaged(otherwise))
+}
 
+impl NamespaceReader {
     /// Decodes the next block.
     ///
     /// # Errors
@@ -89,29 +86,27 @@ impl NamespaceReader {
         let mut from = Reader(block);
         let [code] = from.take().ok_or(TORN)?;
         let section = Section::from_code(code).ok_or(Fault::Damaged("unknown block type"))?;
-        if self.complete {
-            return Err(Fault::Damaged("data follows the end marker"));
-        }
+        require(!self.complete, "data follows the end marker")?;
         let Some(namespace) = &mut self.namespace else {
-            return match section {
-                Section::Header => self.header(from),
-                _ => Err(Fault::Damaged("the header is missing")),
-            };
+            require(section == Section::Header, "the header is missing")?;
+            return self.header(from);
         };
-        match section {
+        let load_item = match section {
             Section::Header => return Err(Fault::Damaged("duplicate header")),
-            Section::End => return self.end(from),
-            Section::Inodes => each_item(&mut from, |ino, from| load_inode(namespace, ino, from))?,
-            Section::Entries => each_item(&mut from, |ino, from| {
-                self.entries += load_entries(namespace, ino, from)?;
-                Ok(())
-            })?,
-            Section::ChunkLists => each_item(&mut from, |ino, from| load_chunks(namespace, ino, from))?,
-            Section::Symlinks => each_item(&mut from, |ino, from| load_symlink(namespace, ino, from))?,
-            Section::Xattrs => each_item(&mut from, |ino, from| load_xattr(namespace, ino, from))?,
-            Section::Goals => each_item(&mut from, |ino, from| load_goal(namespace, ino, from))?,
-            Section::BlockCounts => each_item(&mut from, |ino, from| load_block_count(namespace, ino, from))?,
-            Section::Intents => each_item(&mut from, |ino, from| load_intent(namespace, ino, from))?,
+            Section::End => return check_end(namespace, from).map(|()| self.complete = true),
+            Section::Inodes => load_inode,
+            Section::Entries => load_entries,
+            Section::ChunkLists => load_chunks,
+            Section::Symlinks => load_symlink,
+            Section::Xattrs => load_xattr,
+            Section::Goals => load_goal,
+            Section::BlockCounts => load_block_count,
+            Section::Intents => load_intent,
+        };
+        let mut ino = 0_u64;
+        while !from.0.is_empty() {
+            ino = from.u64().and_then(|step| ino.checked_add(step)).ok_or(TORN)?;
+            load_item(namespace, Ino(ino), &mut from)?;
         }
         Ok(())
     }
@@ -127,39 +122,19 @@ impl NamespaceReader {
         self.namespace = Some(namespace);
         Ok(())
     }
-
-    fn end(&mut self, mut from: Reader<'_>) -> Result<(), Fault> {
-        let counts = from.u64().zip(from.u64()).ok_or(TORN)?;
-        let Some(namespace) = &self.namespace else { return Ok(()) };
-        if namespace.dir(Ino::ROOT).is_err() {
-            return Err(Fault::Damaged("there is no root"));
-        }
-        if counts != (namespace.inodes.len(), self.entries) {
-            return Err(Fault::Damaged("inodes or entries are missing"));
-        }
-        self.complete = true;
-        Ok(())
-    }
 }
 
-/// Reads items, each with its inode number.
-fn each_item<'a>(
-    from: &mut Reader<'a>,
-    mut take: impl FnMut(Ino, &mut Reader<'a>) -> Result<(), Fault>,
-) -> Result<(), Fault> {
-    let mut ino = 0_u64;
-    while !from.0.is_empty() {
-        ino = from.u64().and_then(|step| ino.checked_add(step)).ok_or(TORN)?;
-        take(Ino(ino), from)?;
-    }
-    Ok(())
+fn check_end(namespace: &Namespace, mut from: Reader<'_>) -> Result<(), Fault> {
+    let counts = from.u64().zip(from.u64()).ok_or(TORN)?;
+    require(namespace.dir(Ino::ROOT).is_ok(), "there is no root")?;
+    let entries = namespace.directories.iter().map(|(_, directory)| directory.len()).sum();
+    require(counts == (namespace.inodes.len(), entries), "inodes or entries are missing")
 }
 
 fn load_inode(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let record = from.string().ok_or(TORN)?;
-    if ino.0 >= namespace.next_ino || namespace.inodes.contains(ino) {
-        return Err(Fault::Damaged("an inode number is out of range"));
-    }
+    let is_new = ino.0 < namespace.next_ino && !namespace.inodes.contains(ino);
+    require(is_new, "an inode number is out of range")?;
     let inode = namespace.inodes.load(ino, record).ok_or(TORN)?;
     if inode.nlink == 0 {
         namespace.orphans.insert(ino.0, ());
@@ -168,60 +143,44 @@ fn load_inode(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Res
     Ok(())
 }
 
-fn load_entries(namespace: &mut Namespace, dir: Ino, from: &mut Reader<'_>) -> Result<u64, Fault> {
+fn load_entries(namespace: &mut Namespace, dir: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let run = from.u64().ok_or(TORN)?;
-    if namespace.dir(dir).is_err() {
-        return Err(Fault::Damaged("a non-directory has entries"));
-    }
-    if !namespace.directories.contains(dir.0) {
-        namespace.directories.insert(dir.0, Directory::default());
-    }
-    let Some(directory) = namespace.directories.get_mut(dir.0) else { return Ok(0) };
+    require(namespace.dir(dir).is_ok(), "a non-directory has entries")?;
+    let directory = namespace.directories.get_or_default(dir.0);
     for _ in 0..run {
         let cookie = u64::from_le_bytes(from.take().ok_or(TORN)?);
         let record = from.string().ok_or(TORN)?;
         let entry = directory.load(cookie, record).ok_or(Fault::Damaged("a directory entry is misplaced"))?;
-        if check_name(entry.name).is_err() || !namespace.inodes.contains(entry.ino) {
-            return Err(Fault::Damaged("an entry has no name or no inode"));
-        }
+        let is_valid = check_name(entry.name).is_ok() && namespace.inodes.contains(entry.ino);
+        require(is_valid, "an entry has no name or no inode")?;
     }
-    Ok(run)
+    Ok(())
 }
 
 fn load_chunks(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let run = from.u64().ok_or(TORN)?;
-    if !namespace.file(ino).is_ok_and(|inode| inode.payload == Payload::List) {
-        return Err(Fault::Damaged("unexpected chunk list"));
-    }
-    if !namespace.chunk_lists.contains(ino.0) {
-        namespace.chunk_lists.insert(ino.0, CowTable::new());
-    }
-    let Some(list) = namespace.chunk_lists.get_mut(ino.0) else { return Ok(()) };
+    require(namespace.file(ino).is_ok_and(|inode| inode.payload == Payload::List), "unexpected chunk list")?;
+    let list = namespace.chunk_lists.get_or_default(ino.0);
     let mut index = 0_u64;
     for _ in 0..run {
         index = from.u64().and_then(|step| index.checked_add(step)).ok_or(TORN)?;
         let chunk = ChunkId(u64::from_le_bytes(from.take().ok_or(TORN)?));
-        if list.insert(index, chunk).is_some() {
-            return Err(Fault::Damaged("two chunks at one index"));
-        }
+        require(list.insert(index, chunk).is_none(), "two chunks at one index")?;
     }
     Ok(())
 }
 
 fn load_symlink(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let target = from.string().ok_or(TORN)?;
-    if !namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
-        return Err(Fault::Damaged("a non-symlink has a target"));
-    }
+    let is_symlink = namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink);
+    require(is_symlink, "a non-symlink has a target")?;
     namespace.symlinks.insert(ino.0, Arc::from(target));
     Ok(())
 }
 
 fn load_xattr(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (name, value) = from.string().zip(from.string()).ok_or(TORN)?;
-    if !namespace.inode(ino).is_ok_and(|inode| inode.xattrs) {
-        return Err(Fault::Damaged("unexpected extended attribute"));
-    }
+    require(namespace.inode(ino).is_ok_and(|inode| inode.xattrs), "unexpected extended attribute")?;
     namespace.keep_xattr(ino, name, value);
     Ok(())
 }
@@ -229,35 +188,26 @@ fn load_xattr(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Res
 fn load_goal(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let [goal, max] = from.take().ok_or(TORN)?.map(|number: u8| (number > 0).then_some(number));
     let goal = Goal { goal, max };
-    if goal.is_empty() || !goal.is_sound() || !namespace.inode(ino).is_ok_and(|inode| has_goal(inode.kind)) {
-        return Err(Fault::Damaged("invalid goal"));
-    }
+    let can_have_goal = namespace.inode(ino).is_ok_and(|inode| has_goal(inode.kind));
+    require(!goal.is_empty() && goal.is_sound() && can_have_goal, "invalid goal")?;
     namespace.goals.set(ino, goal);
     Ok(())
 }
 
 fn load_block_count(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (index, blocks) = from.u64().map(ChunkIndex).zip(from.u32()).ok_or(TORN)?;
-    if blocks > namespace.chunk_size.blocks() || !matches!(namespace.chunk_at(ino, index), Ok(Some(_))) {
-        return Err(Fault::Damaged("invalid block count"));
-    }
+    let has_chunk = matches!(namespace.chunk_at(ino, index), Ok(Some(_)));
+    require(blocks <= namespace.chunk_size.blocks() && has_chunk, "invalid block count")?;
     namespace.block_counts.set(ino, index, Some(blocks));
     Ok(())
 }
 
 fn load_intent(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
-    let (size, chunk, index) =
-        from.u64().zip(from.u64()).zip(from.u64()).map(|((a, b), c)| (a, b, c)).ok_or(TORN)?;
-    let (zero_from, epoch) = from.u32().zip(from.u32()).ok_or(TORN)?;
-    if namespace.file(ino).is_err() {
-        return Err(Fault::Damaged("a truncation refers to a non-file"));
-    }
-    let boundary = Boundary {
-        chunk: ChunkId(chunk),
-        index: ChunkIndex(index),
-        from: zero_from,
-        size_epoch: SizeEpoch(epoch),
-    };
+    let size = from.u64().ok_or(TORN)?;
+    let (chunk, index) = from.u64().map(ChunkId).zip(from.u64().map(ChunkIndex)).ok_or(TORN)?;
+    let (from, size_epoch) = from.u32().zip(from.u32().map(SizeEpoch)).ok_or(TORN)?;
+    require(namespace.file(ino).is_ok(), "a truncation refers to a non-file")?;
+    let boundary = Boundary { chunk, index, from, size_epoch };
     namespace.intents.insert(ino, Intent { size, boundary });
     Ok(())
 }

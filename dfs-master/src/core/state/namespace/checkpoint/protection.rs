@@ -108,12 +108,6 @@ fn changes<T: Copy + PartialEq>(
 }
 
 impl Namespace {
-    /// Returns whether any record of format 7 was applied. Only then does a checkpoint have the protection section.
-    #[must_use]
-    pub fn uses_protection(&self) -> bool {
-        self.uses_protection
-    }
-
     pub(crate) fn protection_entries(&self) -> impl Iterator<Item = Entry> {
         let (trash, snapshots) = (&self.trash, &self.snapshots);
         let head =
@@ -153,13 +147,10 @@ impl Namespace {
         let mut newer = (self.chunk_lists.get(ino.0), self.block_counts.of(ino).map(FileBlocks::table));
         let versions = past.versions.iter().rev().flat_map(move |version| {
             let own = (version.node.list.as_ref(), version.node.block_counts.as_ref().map(FileBlocks::table));
+            let (chunks, blocks) = (changes(newer.0, own.0), changes(newer.1, own.1));
             let mut entries = vec![Kind::Version(ino, StoredVersion::of(version))];
-            entries.extend(
-                changes(newer.0, own.0).chunks(CHANGES_MAX).map(|part| Kind::Chunks(ino, part.to_vec())),
-            );
-            entries.extend(
-                changes(newer.1, own.1).chunks(CHANGES_MAX).map(|part| Kind::Blocks(ino, part.to_vec())),
-            );
+            entries.extend(chunks.chunks(CHANGES_MAX).map(|part| Kind::Chunks(ino, part.to_vec())));
+            entries.extend(blocks.chunks(CHANGES_MAX).map(|part| Kind::Blocks(ino, part.to_vec())));
             newer = own;
             entries
         });
@@ -263,11 +254,10 @@ impl Namespace {
         let node = &mut self.loaded_past(ino)?.versions.first_mut()?.node;
         let mut list = node.list.take().unwrap_or_default();
         for (index, chunk) in changes {
-            match chunk {
-                Some(_) if node.inode.payload != Payload::List => return None,
-                Some(chunk) => list.insert(index, chunk),
-                None => list.remove(index),
-            };
+            if chunk.is_some() && node.inode.payload != Payload::List {
+                return None;
+            }
+            list.set(index, chunk);
         }
         node.list = Some(list).filter(|list| !list.is_empty());
         Some(())

@@ -8,7 +8,6 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 
 use super::{Budget, INODE_COST};
-use crate::core::state::namespace::history::Past;
 use crate::core::state::namespace::{Namespace, Snapshot};
 
 /// The most marks, which take about 5 MiB. With more changes than that, a walk of the whole tree costs little extra.
@@ -54,7 +53,9 @@ impl DiffMarks {
             for (ino, past) in ns.history.pasts.iter_from(self.next) {
                 budget.spend(2 + past.versions.len() as u64);
                 if self.stage == Stage::LostNames {
-                    self.mark_lost_names(ns, pair, Ino(ino), past, budget);
+                    if !past.entries.is_empty() {
+                        self.mark_lost_names(ns, pair, Ino(ino), budget);
+                    }
                 } else if ns.has_changed(pair, Ino(ino)) {
                     self.mark_changed(ns, pair, Ino(ino), budget);
                 }
@@ -93,16 +94,9 @@ impl DiffMarks {
         }
     }
 
-    fn mark_lost_names(
-        &mut self,
-        ns: &Namespace,
-        pair: [&Snapshot; 2],
-        dir: Ino,
-        past: &Past,
-        budget: &mut Budget,
-    ) {
+    fn mark_lost_names(&mut self, ns: &Namespace, pair: [&Snapshot; 2], dir: Ino, budget: &mut Budget) {
         for (side, snapshot) in pair.into_iter().enumerate() {
-            if !past.entries.is_empty() && ns.stored_as(snapshot, dir).is_in_snapshot() {
+            if ns.stored_as(snapshot, dir).is_in_snapshot() {
                 self.mark_upwards(ns, (side, snapshot), dir, budget);
             }
         }

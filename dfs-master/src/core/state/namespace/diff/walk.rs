@@ -168,10 +168,7 @@ impl<'a> Walk<'a> {
                 break;
             }
             self.budget.spend(INODE_COST);
-            at = ns
-                .inode_in(other, at)
-                .map(|inode| inode.parent)
-                .filter(|dir| self.may(other, *dir, SEARCH))?;
+            at = Some(ns.inode_in(other, at)?.parent).filter(|dir| self.may(other, *dir, SEARCH))?;
         }
         (at == other.root).then_some(ino)
     }
@@ -274,14 +271,11 @@ impl<'a> Walk<'a> {
                 chunks.clear();
             }
         }
+        let attr = ns.attr(stored, &node.inode);
         self.page.entries.push(DiffEntry {
             depth: u32::try_from(self.stack.len()).map_err(|_| Status::TooBig)?,
             name: Name::from(name),
-            attr: Attr {
-                ino: self.this().number_of(ino),
-                atime: node.inode.mtime,
-                ..ns.attr(stored, &node.inode)
-            },
+            attr: Attr { ino: self.this().number_of(ino), atime: node.inode.mtime, ..attr },
             naming,
             differences: found,
             chunks,
