@@ -34,7 +34,7 @@ struct Port {
 /// Serves the port for as long as the process lives. Must be called on the runtime that drives the core.
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
     let runtime = DaemonRuntime::new(Handle::current());
-    let client = api::CoreClient::new(runtime.clone(), driver);
+    let client = api::CoreClient { runtime: runtime.clone(), driver: Arc::clone(driver) };
     let watch = Arc::new(watch::Watch::new(driver.data()));
     let routes = api::routes(client.clone()).merge(watch::routes(&watch, client.clone()));
     let port =

@@ -33,7 +33,7 @@ pub(crate) mod log_reader;
 pub(crate) mod memory;
 pub(crate) mod start;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -56,7 +56,6 @@ use self::stats::StepCause;
 use crate::driver::held::Held;
 use crate::driver::peers::Peers;
 use crate::driver::start::{Keys, Started};
-use crate::driver::tool::Tool;
 
 pub(crate) use audit_log::AuditLog;
 pub(crate) use load_log::LoadLog;
@@ -116,13 +115,10 @@ struct Inner {
 /// The recipient of a pending reply.
 #[derive(Debug)]
 enum PendingReply {
-    Peer {
-        reply: Responder,
-        op: Op,
-        began: Micros,
-    },
+    /// A peer on a connection.
+    Peer { reply: Responder, op: Op, began: Micros },
     /// The in-process admin client.
-    Local(Tool),
+    Local(tokio::sync::oneshot::Sender<tool::Outcome>),
 }
 
 impl Driver {
@@ -148,26 +144,21 @@ impl Driver {
             stopping: false,
             published: security::Published::default(),
         };
-        let (inner, dirty, read_limiter) =
-            (Mutex::new(inner), Condvar::new(), log_mirror::ReadLimiter::default());
-        let stats = Stats::default();
-        let peers = Peers::new(
-            Hello::new(Role::Master, "master", Some(identity.cluster)).with_keyring(&keys.keyring),
-        );
+        let hello = Hello::new(Role::Master, "master", Some(identity.cluster)).with_keyring(&keys.keyring);
         Arc::new(Driver {
-            inner,
+            inner: Mutex::new(inner),
             inbox: Mutex::default(),
             next_req: AtomicU64::new(0),
-            dirty,
+            dirty: Condvar::new(),
             disk,
             identity,
             runtime,
-            peers,
+            peers: Peers::new(hello),
             leader_link: leader::LeaderLink::default(),
-            read_limiter,
+            read_limiter: log_mirror::ReadLimiter::default(),
             load_log,
             audit_log,
-            stats,
+            stats: Stats::new(),
             keys,
             admin_address: OnceLock::new(),
         })
@@ -216,8 +207,7 @@ impl Driver {
             Effect::Reply { conn, req, op, status, detail, body, dirs, words, flags, after } => {
                 let out =
                     Outgoing { status, flags, words, meta: body, ..Outgoing::new(op) }.with_payload(dirs);
-                let send = Send::Reply { req, out, detail };
-                self.send(inner, conn, after, send);
+                self.send(inner, conn, after, Send::Reply { req, out, detail });
             }
             Effect::Call { conn, call, op, body, deadline_ms, after } => {
                 let out = Outgoing::new(op).with_meta(body);
@@ -258,11 +248,9 @@ impl Driver {
     fn persist(self: &Arc<Driver>, inner: &mut Inner, number: u64, batch: &[Record], must_sync: bool) {
         self.stats.records.add(batch.len() as u64);
         if let Err(error) = inner.log.append(batch) {
-            self.fail(
-                inner,
-                &format!("cannot write the log: {error}; free space or replace the disk, then start again"),
-            );
-            return;
+            let why =
+                format!("cannot write the log: {error}; free space or replace the disk, then start again");
+            return self.fail(inner, &why);
         }
         if must_sync {
             inner.unsynced.push_back((inner.log.written().record, number));
@@ -293,23 +281,20 @@ impl Driver {
     fn send_now(self: &Arc<Driver>, inner: &mut Inner, conn: ConnId, send: Send) {
         let _cork = inner.conns.get(&conn).map(|conn| inner.corked.cork(conn));
         match send {
-            Send::Reply { req, mut out, detail } => {
-                let (reply, op, began) = match inner.pending.remove(&(conn, req)) {
-                    None => return,
-                    Some(PendingReply::Peer { reply, op, began }) => (reply, op, began),
-                    Some(PendingReply::Local(tool)) => return tool.reply(out, detail),
-                };
-                let took = clock::mono().0.saturating_sub(began.0);
-                self.stats.ops.record(op, took, out.status == Status::Ok);
-                if out.status == Status::Ok {
-                    reply.send(out);
-                } else {
+            Send::Reply { req, out, detail } => match inner.pending.remove(&(conn, req)) {
+                None => {}
+                // The send fails if the caller has stopped waiting.
+                Some(PendingReply::Local(tool)) if out.status == Status::Ok => _ = tool.send(Ok(out.meta)),
+                Some(PendingReply::Local(tool)) => _ = tool.send(Err((out.status, detail))),
+                Some(PendingReply::Peer { reply, op, began }) => {
+                    let is_ok = out.status == Status::Ok;
+                    self.stats.ops.record(op, clock::mono().0.saturating_sub(began.0), is_ok);
                     // A failure has a different body, which carries the detail.
-                    let words = out.words;
-                    out = Outgoing { words, ..Outgoing::failure(out.op, out.status, &detail) };
-                    reply.send(out);
+                    let failure =
+                        || Outgoing { words: out.words, ..Outgoing::failure(out.op, out.status, &detail) };
+                    reply.send(if is_ok { out } else { failure() });
                 }
-            }
+            },
             Send::Call { call, out, deadline } => {
                 let Some(conn) = inner.conns.get(&conn).cloned() else {
                     inner.inputs.push_back(Input::CallResult { call, result: Err(Status::Disconnected) });
@@ -424,6 +409,3 @@ enum Send {
     Call { call: CallNum, out: Outgoing, deadline: Duration },
     Notify { out: Outgoing },
 }
-
-/// Held messages, ordered by log index and then by arrival.
-type Queue = BTreeMap<(LogIndex, u64), (ConnId, Send)>;

@@ -91,10 +91,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Replay(args) => policy_replay::run(args),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => complain(error.as_ref()),
-    }
+    result.map_or_else(|error| complain(error.as_ref()), |()| ExitCode::SUCCESS)
 }
 
 fn complain(error: &(dyn std::error::Error + 'static)) -> ExitCode {

@@ -33,18 +33,38 @@ pub(super) struct Alert {
     pub(super) todo: String,
 }
 
-impl Alert {
-    fn new(level: Level, what: &str, todo: &str) -> Alert {
-        Alert { level, what: printable(what).into_owned(), todo: todo.to_owned() }
+/// Collects alerts. Each has a problem and its remedy.
+#[derive(Default)]
+struct Alerts(Vec<Alert>);
+
+impl Alerts {
+    fn add(&mut self, level: Level, what: impl AsRef<str>, todo: &str) {
+        self.0.push(Alert { level, what: printable(what.as_ref()).into_owned(), todo: todo.to_owned() });
+    }
+
+    fn critical(&mut self, what: impl AsRef<str>, todo: &str) {
+        self.add(Level::Critical, what, todo);
+    }
+
+    fn warning(&mut self, what: impl AsRef<str>, todo: &str) {
+        self.add(Level::Warning, what, todo);
+    }
+
+    fn info(&mut self, what: impl AsRef<str>, todo: &str) {
+        self.add(Level::Info, what, todo);
+    }
+
+    fn worst_first(mut self) -> Vec<Alert> {
+        self.0.sort_by_key(|alert| alert.level);
+        self.0
     }
 }
 
 /// Returns the alerts of a master that does not lead, worst first.
 pub(super) fn standby_alerts(masters: &GroupReport, elections: usize) -> Vec<Alert> {
-    let mut all = Vec::new();
-    group::check(masters, elections, &mut |level, what, todo: &str| all.push(Alert::new(level, &what, todo)));
-    all.sort_by_key(|alert| alert.level);
-    all
+    let mut alerts = Alerts::default();
+    group::check(masters, elections, &mut alerts);
+    alerts.worst_first()
 }
 
 /// Returns the leader's alerts, worst first. `elections` is the number of recent leader changes.
@@ -54,144 +74,104 @@ pub(super) fn alerts(
     sessions: &SessionReports,
     elections: usize,
 ) -> Vec<Alert> {
-    let mut all = Vec::new();
-    let mut emit = |level, what: String, todo: &str| all.push(Alert::new(level, &what, todo));
+    let mut alerts = Alerts::default();
     // A master on hold refuses servers and clients, so their absence does not mean that they failed.
     let on_hold = status.hold.is_some();
-    cluster(status, &mut emit);
-    security::check(&status.security, &mut emit);
+    cluster(status, &mut alerts);
+    security::check(&status.security, &mut alerts);
     if !on_hold {
-        storage::check(&status.storage, &mut emit);
-        storage::check_disks(&status.disks, &mut emit);
+        storage::check(&status.storage, &mut alerts);
+        storage::check_disks(&status.disks, &mut alerts);
     }
-    protection::check(&status.protection, &mut emit);
-    resources::check(&status.master_resources, &mut emit);
+    protection::check(&status.protection, &mut alerts);
+    resources::check(&status.master_resources, &mut alerts);
     if let Some(masters) = &status.group {
-        group::check(masters, elections, &mut emit);
+        group::check(masters, elections, &mut alerts);
     }
     for server in servers.servers.iter().filter(|server| server.up || !on_hold) {
-        check_server(server, &mut emit);
+        check_server(server, &mut alerts);
     }
     for copy in status.copies.iter().filter(|copy| copy.up) {
         if let Some(trouble) = &copy.trouble {
-            let what = format!("The log mirror on {} is failing: {trouble}", copy.server);
-            emit(
-                Level::Warning,
-                what,
-                "Mirrors protect against the loss of the master's disk. Free space or replace the disk.",
-            );
+            let todo = "Mirrors protect against the loss of the master's disk. Free space or replace the \
+                        disk.";
+            alerts.warning(format!("The log mirror on {} is failing: {trouble}", copy.server), todo);
         }
     }
     for session in &sessions.sessions {
         if !on_hold && !session.connected && session.silent_ms > DISCONNECTED_MS {
             let what = format!("Client {} is disconnected", session.name);
-            emit(
-                Level::Info,
-                what,
-                "Check its host and network. Its locks are released when its session expires.",
-            );
+            alerts.info(what, "Check its host and network. Its locks are released when its session expires.");
         }
     }
-    all.sort_by_key(|alert| alert.level);
-    all
+    alerts.worst_first()
 }
 
-fn cluster(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
+fn cluster(status: &ClusterReport, alerts: &mut Alerts) {
     if let Some(why) = &status.hold {
-        emit(
-            Level::Critical,
-            format!("The master is on hold: {why}"),
-            "Changes are refused, and chunk servers may be unable to register. Run `dfs recover` for the \
-             recovery options.",
-        );
+        let todo = "Changes are refused, and chunk servers may be unable to register. Run `dfs recover` for \
+                    the recovery options.";
+        alerts.critical(format!("The master is on hold: {why}"), todo);
     }
     if status.hold.is_none() && status.servers_up == 0 {
-        emit(
-            Level::Warning,
-            "No chunk server is up".to_owned(),
-            "Chunks can be neither read nor written. Start the servers, or add one with `dfs setup chunkserver`.",
-        );
+        let todo = "Chunks can be neither read nor written. Start the servers, or add one with `dfs setup \
+                    chunkserver`.";
+        alerts.warning("No chunk server is up", todo);
     }
     if status.hold.is_none() && status.chunks_unavailable > 0 {
         let what = format!("Chunks with no available replica: {}", status.chunks_unavailable);
-        emit(
-            Level::Critical,
-            what,
-            "Run `dfs damaged` to list the files and servers, then start those servers.",
-        );
+        alerts.critical(what, "Run `dfs damaged` to list the files and servers, then start those servers.");
     }
     if status.blocks_hopeless > 0 {
-        let what = format!("Unrecoverable blocks: {}", status.blocks_hopeless);
-        emit(
-            Level::Critical,
-            what,
-            "Run `dfs damaged` to list the files. An offline server may have an intact replica.",
-        );
+        let todo = "Run `dfs damaged` to list the files. An offline server may have an intact replica.";
+        alerts.critical(format!("Unrecoverable blocks: {}", status.blocks_hopeless), todo);
     }
     if status.hold.is_none() && status.chunks_below_goal > 0 {
-        let what = format!("Chunks below their replication goal: {}", status.chunks_below_goal);
-        emit(
-            Level::Warning,
-            what,
-            "Repair is automatic, but needs readable data and a server with space. If the count does not fall, \
-             start the servers that are down, or add servers or free space.",
-        );
+        let todo = "Repair is automatic, but needs readable data and a server with space. If the count does \
+                    not fall, start the servers that are down, or add servers or free space.";
+        alerts.warning(format!("Chunks below their replication goal: {}", status.chunks_below_goal), todo);
     }
-    replicas_and_space(status, emit);
+    replicas_and_space(status, alerts);
 }
 
-fn replicas_and_space(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
+fn replicas_and_space(status: &ClusterReport, alerts: &mut Alerts) {
     if status.blocks_damaged > status.blocks_hopeless {
         let what =
             format!("Corrupt blocks awaiting repair: {}", status.blocks_damaged - status.blocks_hopeless);
-        emit(Level::Warning, what, "Repair is automatic. `dfs scrub show` names the disks.");
+        alerts.warning(what, "Repair is automatic. `dfs scrub show` names the disks.");
     }
     let comparison = &status.comparison;
     if comparison.unresolved > 0 {
         let what = format!("Unresolved conflicts among replicas: {}", comparison.unresolved);
-        emit(
-            Level::Critical,
-            what,
-            "Those blocks cannot be read. See `dfs conflict list`, and choose a version.",
-        );
+        alerts.critical(what, "Those blocks cannot be read. See `dfs conflict list`, and choose a version.");
     }
     if comparison.resolved > 0 {
         let what = format!("Resolved conflicts among replicas: {}", comparison.resolved);
-        emit(Level::Info, what, "Check the files in `dfs conflict list`, then release them.");
+        alerts.info(what, "Check the files in `dfs conflict list`, then release them.");
     }
     if status.replicas_diverged > 0 {
         let what = format!("Replicas that have differed from their peers: {}", status.replicas_diverged);
-        emit(Level::Info, what, "Check `dfs conflict list`, `dfs events`, and the memory of those servers.");
+        alerts.info(what, "Check `dfs conflict list`, `dfs events`, and the memory of those servers.");
     }
     if status.replicas_unknown > 0 {
-        let what = format!("Replicas of unknown chunks: {}", status.replicas_unknown);
-        emit(
-            Level::Warning,
-            what,
-            "They are never deleted automatically. Review them with `dfs recover --list-unknown`.",
-        );
+        let todo = "They are never deleted automatically. Review them with `dfs recover --list-unknown`.";
+        alerts.warning(format!("Replicas of unknown chunks: {}", status.replicas_unknown), todo);
     }
     if status.deletions_held > 0 {
         let what =
             format!("Stale replicas held back by the hourly deletion limit: {}", status.deletions_held);
-        emit(
-            Level::Warning,
-            what,
-            "They are deleted over the next hours. This is normal after a long server outage; otherwise \
-             check the master's log.",
-        );
+        let todo = "They are deleted over the next hours. This is normal after a long server outage; \
+                    otherwise check the master's log.";
+        alerts.warning(what, todo);
     }
     if status.total_bytes > 0 && status.free_bytes < status.total_bytes / LOW_SPACE_DIVISOR {
         let percent = status.free_bytes.saturating_mul(100) / status.total_bytes;
-        emit(
-            Level::Warning,
-            format!("Only {percent}% of the disk space is free"),
-            "Add disks or servers, or delete files and snapshots.",
-        );
+        let todo = "Add disks or servers, or delete files and snapshots.";
+        alerts.warning(format!("Only {percent}% of the disk space is free"), todo);
     }
 }
 
-fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str)) {
+fn check_server(server: &ServerReport, alerts: &mut Alerts) {
     if server.is_gone() || server.removed {
         return;
     }
@@ -200,46 +180,27 @@ fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str
             || "no heartbeat since the master started or took over".to_owned(),
             |ms| format!("last heartbeat {} s ago", ms / 1000),
         );
-        let what = format!("{} is down: {last_heartbeat}", server.name);
-        emit(
-            Level::Warning,
-            what,
-            "Check its host and log. Only data with enough replicas or fragments elsewhere stays readable. Its \
-             repair can start after the repair delay.",
-        );
+        let todo = "Check its host and log. Only data with enough replicas or fragments elsewhere stays \
+                    readable. Its repair can start after the repair delay.";
+        alerts.warning(format!("{} is down: {last_heartbeat}", server.name), todo);
     }
     for disk in &server.disks {
         if let Some(why) = &disk.failed {
             let what = format!("Disk {} of {} failed: {why}", disk.path, server.name);
-            emit(
-                Level::Warning,
-                what,
-                "The disk accepts no writes. Check the kernel log and replace the disk.",
-            );
+            alerts.warning(what, "The disk accepts no writes. Check the kernel log and replace the disk.");
         } else if disk.stalled && server.up {
             let what = format!("Disk {} of {} is not responding", disk.path, server.name);
-            emit(Level::Warning, what, "Check the kernel log, and replace the disk if this lasts.");
+            alerts.warning(what, "Check the kernel log, and replace the disk if this lasts.");
         } else if disk.slow && server.up {
-            let what = format!(
-                "Disk {} of {} is slow: a read takes {} ms",
-                disk.path,
-                server.name,
-                disk.latency_us / 1000
-            );
-            emit(
-                Level::Warning,
-                what,
-                "Check its SMART data. If this lasts, empty it with `dfs server drain --disk`.",
-            );
+            let ms = disk.latency_us / 1000;
+            let what = format!("Disk {} of {} is slow: a read takes {ms} ms", disk.path, server.name);
+            let todo = "Check its SMART data. If this lasts, empty it with `dfs server drain --disk`.";
+            alerts.warning(what, todo);
         }
     }
     if server.removable {
         let what = format!("{} is drained and can be removed", server.name);
-        emit(
-            Level::Info,
-            what,
-            "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.",
-        );
+        alerts.info(what, "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.");
     }
 }
 

@@ -15,7 +15,7 @@ use dfs_admin::DaemonRuntime;
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Damaged, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
-use dfs_proto::group::{GroupReport, ListMasters, MasterRole};
+use dfs_proto::group::{ListMasters, MasterRole};
 use dfs_proto::ids::{Ino, NodeId};
 use dfs_proto::protect::{CountSnapshots, ListSnapshots, SnapshotReport};
 use dfs_proto::request::Request;
@@ -34,15 +34,11 @@ pub(super) const EVENTS: u32 = 50;
 /// Sends requests from the admin port to the core.
 #[derive(Clone, Debug)]
 pub(super) struct CoreClient {
-    runtime: DaemonRuntime,
-    driver: Arc<Driver>,
+    pub(super) runtime: DaemonRuntime,
+    pub(super) driver: Arc<Driver>,
 }
 
 impl CoreClient {
-    pub(super) fn new(runtime: DaemonRuntime, driver: &Arc<Driver>) -> CoreClient {
-        CoreClient { runtime, driver: Arc::clone(driver) }
-    }
-
     /// Runs several requests in a single call to the core's runtime.
     pub(super) async fn call_all<T, F>(&self, request: impl FnOnce(Arc<Driver>) -> F) -> Result<T, Refusal>
     where
@@ -136,11 +132,8 @@ async fn damaged(State(client): State<CoreClient>, Query(query): Query<PageQuery
 }
 
 async fn snapshots(State(client): State<CoreClient>, Query(query): Query<PageQuery>) -> Response {
-    let list = ListSnapshots {
-        dir: query.inode.map_or(Ino::ROOT, Ino),
-        recursive: true,
-        from: query.from.unwrap_or(0),
-    };
+    let (dir, from) = (query.inode.map_or(Ino::ROOT, Ino), query.from.unwrap_or(0));
+    let list = ListSnapshots { dir, recursive: true, from };
     let row = |it: &SnapshotReport| {
         serde_json::json!({
             "id": it.id, "name": String::from_utf8_lossy(&it.name), "kind": it.kind, "created_s": it.created.sec,
@@ -180,20 +173,11 @@ struct Leader {
 
 impl ErrorBody {
     fn of(refusal: &Refusal) -> ErrorBody {
-        let standby = match refusal {
-            Refusal::Failed(_) => None,
-            Refusal::Standby(group) => Some(Standby::of(group)),
-        };
-        ErrorBody { error: refusal.message(), standby }
-    }
-}
-
-impl Standby {
-    fn of(group: &GroupReport) -> Standby {
-        let leader = role::leader(group).cloned();
+        let error = refusal.message();
+        let Refusal::Standby(group) = refusal else { return ErrorBody { error, standby: None } };
         let leader =
-            leader.map(|leader| Leader { id: leader.id, name: leader.name, address: leader.address });
-        Standby { role: role::own_role(group), leader }
+            role::leader(group).cloned().map(|it| Leader { id: it.id, name: it.name, address: it.address });
+        ErrorBody { error, standby: Some(Standby { role: role::own_role(group), leader }) }
     }
 }
 

@@ -62,11 +62,8 @@ impl Day {
 
     /// Returns the minutes of the last 24 hours, oldest first.
     pub(super) fn minutes(&self, now_s: u64) -> Vec<Minute> {
-        self.minutes
-            .iter()
-            .copied()
-            .filter(|minute| now_s.saturating_sub(minute.unix_s) <= MINUTES as u64 * 60)
-            .collect()
+        let is_recent = |minute: &Minute| now_s.saturating_sub(minute.unix_s) <= MINUTES as u64 * 60;
+        self.minutes.iter().copied().filter(is_recent).collect()
     }
 
     /// Adds a sample. Returns the finished minute before it, whose state the caller must supply to [`Day::push`].
@@ -110,13 +107,8 @@ impl Day {
 impl Minute {
     pub(super) fn with_state(self, status: &ClusterReport) -> Minute {
         let ClusterReport { total_bytes, free_bytes, servers_up, chunks_below_goal, .. } = *status;
-        Minute {
-            used_bytes: total_bytes.saturating_sub(free_bytes),
-            total_bytes,
-            servers_up,
-            chunks_below_goal,
-            ..self
-        }
+        let used_bytes = total_bytes.saturating_sub(free_bytes);
+        Minute { used_bytes, total_bytes, servers_up, chunks_below_goal, ..self }
     }
 }
 

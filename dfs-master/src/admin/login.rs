@@ -81,11 +81,9 @@ fn origin(address: &str, admin: SocketAddr, is_secure: bool) -> Option<String> {
             .then(|| format!("http://{admin}"));
     }
     let scheme = if is_secure { "https" } else { "http" };
-    Some(if admin.ip().is_unspecified() {
-        format!("{scheme}://{host}:{}", admin.port())
-    } else {
-        format!("{scheme}://{admin}")
-    })
+    let host =
+        if admin.ip().is_unspecified() { format!("{host}:{}", admin.port()) } else { admin.to_string() };
+    Some(format!("{scheme}://{host}"))
 }
 
 async fn login(

@@ -16,6 +16,7 @@ use dfs_proto::admin::{
     ClusterReport, ClusterStatus, Policy, PolicyReport, ServerList, ServerReport, ServerReports, SessionList,
     SessionReports,
 };
+use dfs_proto::control::DiskReport;
 use dfs_proto::group::{GroupReport, ListMasters};
 use dfs_proto::users::ActivityReport;
 use dfs_proto::words::printable;
@@ -63,7 +64,6 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         users::write(page, &reports.users)?;
         directories(page, &driver)?;
         servers(page, &reports.servers.servers)?;
-        server_loads(page, &reports.servers.servers)?;
         log_mirrors(page, &reports.status)
     })
 }
@@ -86,97 +86,54 @@ async fn reports(driver: &Arc<Driver>) -> Result<Reports, String> {
 }
 
 fn process(page: &mut Page<'_>, driver: &Driver, uptime_ms: u64) -> fmt::Result {
-    page.gauges(
-        "dfs_master_build_info",
-        "Always 1; the label holds the master's version",
-        [(vec![("version", env!("CARGO_PKG_VERSION").to_owned())], 1.0)],
-    )?;
+    let help = "Always 1; the label holds the master's version";
+    let rows = [(vec![("version", env!("CARGO_PKG_VERSION").to_owned())], 1.0)];
+    page.gauges("dfs_master_build_info", help, rows)?;
     page.gauge("dfs_master_uptime_seconds", "Time since the master started", ms(uptime_ms))?;
     let stats = driver.stats();
     let op = |op| vec![("op", op_name(op))];
-    page.times(
-        "dfs_master_request_seconds",
-        "Request latency, by operation",
-        stats.ops.seen().map(|(of, times, _)| (op(of), times)),
-    )?;
-    page.counters(
-        "dfs_master_failed_requests",
-        "Requests that returned an error, including ENOENT, by operation",
-        stats.ops.seen().map(|(of, _, failed)| (op(of), failed)),
-    )?;
+    let help = "Request latency, by operation";
+    page.times("dfs_master_request_seconds", help, stats.ops.seen().map(|(of, times, _)| (op(of), times)))?;
+    let help = "Requests that returned an error, including ENOENT, by operation";
+    let rows = stats.ops.seen().map(|(of, _, failed)| (op(of), failed));
+    page.counters("dfs_master_failed_requests", help, rows)?;
     page.gauge("dfs_master_queue_requests", "Requests in flight", number(driver.queue() as u64))?;
-    page.times(
-        "dfs_master_step_seconds",
-        "Time for which one request or background job occupied the master",
-        [(Vec::new(), &stats.steps)],
-    )?;
+    let help = "Time for which one request or background job occupied the master";
+    page.times("dfs_master_step_seconds", help, [(Vec::new(), &stats.steps)])?;
     page.seconds(
         "dfs_master_core_busy_seconds",
         "Time spent on work that only one thread can do at a time; the master is saturated when its rate nears 1",
         stats.busy_us.get(),
     )?;
-    page.times(
-        "dfs_master_log_sync_seconds",
-        "Latency of metadata log syncs",
-        [(Vec::new(), &stats.log_syncs)],
-    )?;
-    page.counter(
-        "dfs_master_log_appended_records",
-        "Records appended to the metadata log",
-        stats.records.get(),
-    )?;
-    page.times(
-        "dfs_master_snapshot_write_seconds",
-        "Time to write and verify a metadata checkpoint",
-        [(Vec::new(), &stats.checkpoints)],
-    )?;
-    page.gauge(
-        "dfs_master_snapshot_age_seconds",
-        "Time since the last metadata checkpoint, or since startup if none was written",
-        ms(stats.checkpoint_age_ms()),
-    )
+    let help = "Latency of metadata log syncs";
+    page.times("dfs_master_log_sync_seconds", help, [(Vec::new(), &stats.log_syncs)])?;
+    let help = "Records appended to the metadata log";
+    page.counter("dfs_master_log_appended_records", help, stats.records.get())?;
+    let help = "Time to write and verify a metadata checkpoint";
+    page.times("dfs_master_snapshot_write_seconds", help, [(Vec::new(), &stats.checkpoints)])?;
+    let help = "Time since the last metadata checkpoint, or since startup if none was written";
+    page.gauge("dfs_master_snapshot_age_seconds", help, ms(stats.checkpoint_age_ms()))
 }
 
 fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
-    page.gauge(
-        "dfs_master_hold_state",
-        "1 if the master is on hold and refuses changes",
-        state(status.hold.is_some()),
-    )?;
-    page.gauge(
-        "dfs_master_log_last_records",
-        "Index of the last metadata log record",
-        number(status.last_index.0),
-    )?;
-    page.gauge(
-        "dfs_master_log_durable_records",
-        "Index of the last metadata log record synced to disk",
-        number(status.durable_index.0),
-    )?;
-    page.gauge(
-        "dfs_master_snapshot_last_records",
-        "Log index of the last metadata checkpoint",
-        number(status.snapshot_index.0),
-    )?;
+    let help = "1 if the master is on hold and refuses changes";
+    page.gauge("dfs_master_hold_state", help, state(status.hold.is_some()))?;
+    let help = "Index of the last metadata log record";
+    page.gauge("dfs_master_log_last_records", help, number(status.last_index.0))?;
+    let help = "Index of the last metadata log record synced to disk";
+    page.gauge("dfs_master_log_durable_records", help, number(status.durable_index.0))?;
+    let help = "Log index of the last metadata checkpoint";
+    page.gauge("dfs_master_snapshot_last_records", help, number(status.snapshot_index.0))?;
     let data = status.data;
-    page.gauge(
-        "dfs_master_stored_bytes",
-        "Logical size of the file data, counting each chunk once",
-        number(data.stored_bytes),
-    )?;
-    page.gauge(
-        "dfs_master_replica_bytes",
-        "Logical size of the file data, counting every replica",
-        number(data.replica_bytes),
-    )?;
+    let help = "Logical size of the file data, counting each chunk once";
+    page.gauge("dfs_master_stored_bytes", help, number(data.stored_bytes))?;
+    let help = "Logical size of the file data, counting every replica";
+    page.gauge("dfs_master_replica_bytes", help, number(data.replica_bytes))?;
     let deleting = "Size of replicas awaiting deletion, except unknown ones and those deleted before startup";
     page.gauge("dfs_master_deleting_bytes", deleting, number(data.deleting_bytes))?;
     page.gauge("dfs_master_inodes", "Inodes of all types", number(status.inodes))?;
-    page.gauge(
-        "dfs_master_size_bytes",
-        "Total disk capacity of the servers that are up",
-        number(status.total_bytes),
-    )?;
+    let help = "Total disk capacity of the servers that are up";
+    page.gauge("dfs_master_size_bytes", help, number(status.total_bytes))?;
     page.gauge("dfs_master_free_bytes", "Free space on the servers that are up", number(status.free_bytes))
 }
 
@@ -223,13 +180,10 @@ fn load(page: &mut Page<'_>, reports: &Reports) -> fmt::Result {
 
 fn directories(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
     let (leases, grants) = driver.dir_leases_and_grants();
-    let leased = "Directory leases of all sessions, including idle ones";
-    page.gauge("dfs_master_directory_leases", leased, number(leases as u64))?;
-    page.gauge(
-        "dfs_master_directory_grants",
-        "Directories in which a client may queue changes",
-        number(grants as u64),
-    )
+    let help = "Directory leases of all sessions, including idle ones";
+    page.gauge("dfs_master_directory_leases", help, number(leases as u64))?;
+    let help = "Directories in which a client may queue changes";
+    page.gauge("dfs_master_directory_grants", help, number(grants as u64))
 }
 
 /// Returns a server's labels. Names need not be unique, so the number is a label too.
@@ -254,77 +208,45 @@ fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
         let matching = servers.iter().filter(|server| state_label(server) == Some(name));
         (vec![("state", name.to_owned())], number(matching.count() as u64))
     };
-    page.gauges(
-        "dfs_master_servers",
-        "Chunk servers by state: up, draining, maintenance, waiting (for a hold to end) or down",
-        ["up", "draining", "maintenance", "waiting", "down"].map(count),
-    )?;
-    let each =
-        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (labels(server), value(server)));
-    let up = "1 if the server is connected and holds a lease";
-    page.gauges("dfs_master_server_up_state", up, each(|s| state(s.up)))?;
-    let silent = "Time since the server's last heartbeat; absent before the first one";
+    let help = "Chunk servers by state: up, draining, maintenance, waiting (for a hold to end) or down";
+    page.gauges("dfs_master_servers", help, ["up", "draining", "maintenance", "waiting", "down"].map(count))?;
     let heartbeat_ages = servers.iter().filter_map(|s| s.silent_ms.map(|silent| (labels(s), ms(silent))));
-    page.gauges("dfs_master_server_silent_seconds", silent, heartbeat_ages)?;
-    page.gauges(
-        "dfs_master_server_replicas",
-        "Replicas assigned to the server",
-        each(|s| number(s.replicas)),
-    )?;
-    let failed = "Failed disks in the server's last report";
-    page.gauges(
-        "dfs_master_server_failed_disks",
-        failed,
-        each(|s| number(s.disks.iter().filter(|disk| disk.failed.is_some()).count() as u64)),
-    )?;
-    page.gauges(
-        "dfs_master_server_slow_disks",
-        "Disks of the server that are far slower than their peers",
-        each(|s| number(s.disks.iter().filter(|disk| disk.slow && s.up).count() as u64)),
-    )?;
-    let total = "Total capacity of the server's disks";
-    page.gauges(
-        "dfs_master_server_size_bytes",
-        total,
-        each(|s| number(s.disks.iter().map(|disk| disk.total_bytes).sum())),
-    )?;
-    let free = "Free space on the server's disks";
-    page.gauges(
-        "dfs_master_server_free_bytes",
-        free,
-        each(|s| number(s.disks.iter().map(|disk| disk.free_bytes).sum())),
-    )
-}
-
-fn server_loads(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
     let each =
         |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (labels(server), value(server)));
-    let busy = "Utilisation of the server from 0 to 1; a lower bound if its link capacity is unknown";
-    page.gauges(
-        "dfs_master_server_utilisation_ratio",
-        busy,
-        each(|s| f64::from(s.utilisation_permille) / 1000.0),
-    )?;
-    page.gauges(
-        "dfs_master_server_utilisation_unknown_state",
-        "1 if the server's link capacity is unknown, so that its utilisation is only a lower bound",
-        each(|s| state(s.utilisation_unknown)),
-    )?;
-    page.gauges(
-        "dfs_master_server_queue_requests",
-        "Requests in flight on the server",
-        each(|s| f64::from(s.queue)),
-    )?;
-    let sent = "Outbound throughput of the server over the last second";
+    let help = "1 if the server is connected and holds a lease";
+    page.gauges("dfs_master_server_up_state", help, each(|s| state(s.up)))?;
+    let help = "Time since the server's last heartbeat; absent before the first one";
+    page.gauges("dfs_master_server_silent_seconds", help, heartbeat_ages)?;
+    let help = "Replicas assigned to the server";
+    page.gauges("dfs_master_server_replicas", help, each(|s| number(s.replicas)))?;
+    let of_disks = |value: fn(&ServerReport, &DiskReport) -> u64| {
+        servers.iter().map(move |s| (labels(s), number(s.disks.iter().map(|disk| value(s, disk)).sum())))
+    };
+    let help = "Failed disks in the server's last report";
+    page.gauges("dfs_master_server_failed_disks", help, of_disks(|_, disk| disk.failed.is_some().into()))?;
+    let help = "Disks of the server that are far slower than their peers";
+    page.gauges("dfs_master_server_slow_disks", help, of_disks(|s, disk| (disk.slow && s.up).into()))?;
+    let help = "Total capacity of the server's disks";
+    page.gauges("dfs_master_server_size_bytes", help, of_disks(|_, disk| disk.total_bytes))?;
+    let help = "Free space on the server's disks";
+    page.gauges("dfs_master_server_free_bytes", help, of_disks(|_, disk| disk.free_bytes))?;
+    let help = "Utilisation of the server from 0 to 1; a lower bound if its link capacity is unknown";
+    let utilisation = each(|s| f64::from(s.utilisation_permille) / 1000.0);
+    page.gauges("dfs_master_server_utilisation_ratio", help, utilisation)?;
+    let help = "1 if the server's link capacity is unknown, so that its utilisation is only a lower bound";
+    page.gauges("dfs_master_server_utilisation_unknown_state", help, each(|s| state(s.utilisation_unknown)))?;
+    let help = "Requests in flight on the server";
+    page.gauges("dfs_master_server_queue_requests", help, each(|s| f64::from(s.queue)))?;
+    let help = "Outbound throughput of the server over the last second";
     page.gauges(
         "dfs_master_server_sent_bytes_per_second",
-        sent,
+        help,
         each(|s| number(s.traffic.bytes_out_per_s)),
     )?;
-    let got = "Inbound throughput of the server over the last second";
+    let help = "Inbound throughput of the server over the last second";
     page.gauges(
         "dfs_master_server_received_bytes_per_second",
-        got,
+        help,
         each(|s| number(s.traffic.bytes_in_per_s)),
     )
 }
@@ -335,11 +257,9 @@ fn log_mirrors(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
         let worst = behind.entry(printable(&copy.server).into_owned()).or_default();
         *worst = copy.behind.max(*worst);
     }
-    page.gauges(
-        "dfs_master_log_copy_behind_records",
-        "Durable log records missing from the server's log mirror",
-        behind.into_iter().map(|(server, behind)| (vec![("server", server)], number(behind))),
-    )
+    let help = "Durable log records missing from the server's log mirror";
+    let rows = behind.into_iter().map(|(server, behind)| (vec![("server", server)], number(behind)));
+    page.gauges("dfs_master_log_copy_behind_records", help, rows)
 }
 
 fn ms(ms: u64) -> f64 {

@@ -76,10 +76,8 @@ pub(super) struct MasterStats {
 pub(super) struct Sample {
     /// Time since the master's machine booted.
     pub(super) at_ms: u64,
-    bytes_in_per_s: u64,
-    bytes_out_per_s: u64,
-    requests_per_s: u64,
-    p99_us: u32,
+    #[serde(flatten)]
+    pub(super) load: Load,
     /// The hottest chunks, with their load in thousandths of a unit per second.
     hot: Vec<Hot>,
 }
@@ -136,18 +134,12 @@ impl Sample {
             milli: chunk.read_milli + chunk.write_milli,
             read_bytes_per_s: chunk.read_bytes_per_s,
         };
-        Sample {
-            at_ms: clock::mono().as_ms(),
+        let load = Load {
             bytes_in_per_s: up().map(|traffic| traffic.bytes_in_per_s).sum(),
             bytes_out_per_s: up().map(|traffic| traffic.bytes_out_per_s).sum(),
             requests_per_s: up().map(|traffic| traffic.requests_per_s).sum(),
             p99_us: up().map(|traffic| traffic.service_p99_us).max().unwrap_or(0),
-            hot: heat.chunks.iter().map(hot).collect(),
-        }
-    }
-
-    pub(super) fn load(&self) -> Load {
-        let Sample { bytes_in_per_s, bytes_out_per_s, requests_per_s, p99_us, .. } = *self;
-        Load { bytes_in_per_s, bytes_out_per_s, requests_per_s, p99_us }
+        };
+        Sample { at_ms: clock::mono().as_ms(), load, hot: heat.chunks.iter().map(hot).collect() }
     }
 }

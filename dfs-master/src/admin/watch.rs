@@ -105,11 +105,8 @@ async fn events(
         return (StatusCode::SERVICE_UNAVAILABLE, "too many open event streams").into_response();
     }
     // The stored view is not updated without subscribers, so it can be hours old.
-    let update = WatchStream::from_changes(if query.leader.is_some() {
-        watch.relayed.subscribe()
-    } else {
-        watch.own.subscribe()
-    });
+    let feed = if query.leader.is_some() { &watch.relayed } else { &watch.own };
+    let update = WatchStream::from_changes(feed.subscribe());
     let mut is_denied = false;
     let events = update.map_while(move |update| {
         let event = match caller.check_reports() {
@@ -148,10 +145,8 @@ fn encode(name: &'static str, data: &impl Serialize) -> serde_json::Result<Updat
 }
 
 fn standby(group: &GroupReport, elections: usize) -> serde_json::Result<Update> {
-    encode(
-        "standby",
-        &StandbyView { message: role::describe(group), alerts: standby_alerts(group, elections), group },
-    )
+    let (message, alerts) = (role::describe(group), standby_alerts(group, elections));
+    encode("standby", &StandbyView { message, alerts, group })
 }
 
 /// Runs a fetch on the core's runtime, from the leader at that address or else from this master.
@@ -258,7 +253,7 @@ impl Watch {
     }
 
     async fn record(&self, sample: Sample, client: &CoreClient, leader: Option<&str>) {
-        let finished = self.day.lock().sample(unix_s(), sample.load());
+        let finished = self.day.lock().sample(unix_s(), sample.load);
         {
             let mut samples = self.samples.lock();
             if samples.len() >= SAMPLES {
@@ -288,10 +283,7 @@ impl LastSample {
     }
 
     fn stats(&self, driver: &Driver) -> MasterStats {
-        MasterStats {
-            queue: driver.queue() as u64,
-            snapshot_age_ms: driver.stats().checkpoint_age_ms(),
-            ..self.now
-        }
+        let (queue, snapshot_age_ms) = (driver.queue() as u64, driver.stats().checkpoint_age_ms());
+        MasterStats { queue, snapshot_age_ms, ..self.now }
     }
 }

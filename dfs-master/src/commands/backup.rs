@@ -24,7 +24,7 @@ use dfs_proto::security::{Authn, ExportAuthority, PrincipalRole};
 use dfs_proto::status::Status;
 use serde::Serialize;
 
-use super::output::print_escaped;
+use super::output::{print_escaped, print_json};
 use super::rebuild::check_empty;
 use super::restore::checked;
 use crate::config::Backup as Args;
@@ -105,7 +105,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     replace_file(&disk, BACKUP, &text)?;
     let report = Report { path: args.to.display().to_string(), index, bytes, ca };
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        print_json(&report)?;
     } else {
         print_escaped!("{}: backup verified, {bytes} bytes, up to log record {index}", args.to.display());
         if ca {
@@ -202,14 +202,10 @@ async fn fetch_authority(conn: &Conn) -> Result<Option<Authority>, CallError> {
 
 /// Copies the listed files, and returns their total size.
 async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result<u64, Failed> {
-    let checkpoints = listing
-        .snapshots
-        .iter()
-        .map(|one| (LogFile::Snapshot(one.index), checkpoint::path(one.index), one.len));
-    let segments = listing
-        .segments
-        .iter()
-        .map(|one| (LogFile::Segment(one.first), segment::path(RecordNum(one.first)), one.len));
+    let checkpoint = |index, len| (LogFile::Snapshot(index), checkpoint::path(index), len);
+    let segment = |first, len| (LogFile::Segment(first), segment::path(RecordNum(first)), len);
+    let checkpoints = listing.snapshots.iter().map(|one| checkpoint(one.index, one.len));
+    let segments = listing.segments.iter().map(|one| segment(one.first, one.len));
     let mut written = 0;
     for (file, path, len) in checkpoints.chain(segments) {
         let out = disk.open(&path, Open::New).with_context(|| path.clone())?;

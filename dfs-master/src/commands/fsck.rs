@@ -7,7 +7,6 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use dfs_daemon::notify::Startup;
-use dfs_disk::Disk;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::offline;
@@ -16,9 +15,9 @@ use dfs_master::core::state::check::Checker;
 use dfs_proto::admin::{Finding, FindingKind};
 use dfs_proto::words::in_words;
 
-use super::output::print_escaped;
+use super::output::{print_escaped, print_json};
 use crate::config::Check;
-use crate::driver::start::{Read, read};
+use crate::driver::start::read;
 
 const FOUND: u8 = 1;
 const UNCHECKED: u8 = 2;
@@ -51,13 +50,8 @@ fn check_and_print(check: &Check) -> anyhow::Result<bool> {
 }
 
 /// Runs a complete check of a directory.
-fn check_dir(dir: &Path, disk: &RealDisk) -> anyhow::Result<Checker> {
-    check_all(read(dir, &ReadOnly(disk.clone()), &Startup::silent())?)
-}
-
-/// Replays a log, and checks the resulting state.
-fn check_all<D: Disk>(read: Read<D>) -> anyhow::Result<Checker> {
-    Ok(check_state(offline::replay(read.state)?))
+pub(super) fn check_dir(dir: &Path, disk: &RealDisk) -> anyhow::Result<Checker> {
+    Ok(check_state(offline::replay(read(dir, &ReadOnly(disk.clone()), &Startup::silent())?.state)?))
 }
 
 /// Runs a complete check of `state`.
@@ -65,11 +59,6 @@ pub(crate) fn check_state(state: State) -> Checker {
     let mut checker = Checker::new(state);
     while !checker.step(SLICE) {}
     checker
-}
-
-/// Counts the findings in a directory, except for chunks below their goal.
-pub(crate) fn findings(dir: &Path, disk: &RealDisk) -> anyhow::Result<u64> {
-    Ok(defects(&mut check_dir(dir, disk)?))
 }
 
 /// Counts the findings of a finished check, except for chunks below their goal.
@@ -93,8 +82,7 @@ fn print(check: &Check, checker: &Checker, found: &[Finding], more: u64) -> anyh
             })).collect::<Vec<_>>(),
             "more": more,
         });
-        println!("{}", serde_json::to_string_pretty(&report)?);
-        return Ok(());
+        return print_json(&report);
     }
     found.iter().for_each(|finding| print_escaped!("{finding}"));
     let (count, at) = (found.len() as u64 + more, checker.index());

@@ -8,7 +8,7 @@ use dfs_master::wal::{self, EntryId, Identity};
 use dfs_proto::ids::{ClusterId, Generation};
 use dfs_proto::words::shell_word;
 
-use super::output::print_escaped;
+use super::output::{print_escaped, print_json};
 use super::owner;
 use super::secure::{self, Provisioned};
 use crate::config::Init;
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Init) -> anyhow::Result<()> {
         created
     })?;
     match provisioned {
-        Some(provisioned) if args.json => provisioned.print_json()?,
+        Some(provisioned) if args.json => print_json(&provisioned)?,
         Some(provisioned) => show_secure(&at, &provisioned),
         None => show_open(&at, identity.cluster),
     }

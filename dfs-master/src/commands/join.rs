@@ -11,7 +11,7 @@ use dfs_disk::real::RealDisk;
 use dfs_master::core::is_loopback;
 use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
-use dfs_master::wal::{self, EntryId, Identity};
+use dfs_master::wal::{self, EntryId};
 use dfs_proto::conn::{
     CallError, Conn, Endpoint, Hello, LeaderDial, MasterList, Masters, PeerAddr, Role, host_name, port,
 };
@@ -43,13 +43,7 @@ fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (cluster, request, Joined { id, group, about, masters }) = runtime.block_on(register(args))?;
-    let identity = Identity {
-        cluster,
-        generation: about.made_in,
-        chunk_size: about.chunk_size,
-        created: about.created,
-        goal: about.goal,
-    };
+    let identity = start::identity(cluster, about);
     let JoinMaster { name, address, .. } = request;
     let create = || {
         if is_loopback(&address) && !MasterFiles::new(&args.data).credential().exists() {
@@ -73,8 +67,7 @@ async fn register(args: &Join) -> anyhow::Result<(ClusterId, JoinMaster, Joined)
     let name = args.name.clone().unwrap_or_else(host_name);
     let keyring = MasterFiles::new(&args.data).keyring()?;
     let hello = Hello::new(Role::Tool, "dfs-master join", None).with_keyring(&keyring);
-    let mut dial = LeaderDial::calls_only(hello, TIMEOUT);
-    dial.follow = true;
+    let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, TIMEOUT) };
     let (masters, token) = (Masters::new(args.master.clone()), start::random()? | 1);
     let mut address = args.advertise.as_ref().map(Endpoint::to_string);
     for _ in 0..ATTEMPTS {

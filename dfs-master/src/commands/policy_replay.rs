@@ -21,10 +21,9 @@ const ROWS: usize = 12;
 pub(crate) fn run(args: &ReplayArgs) -> anyhow::Result<()> {
     let report = replay(&args.log, args.set.change())?;
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
-    } else {
-        print(&report);
+        return super::output::print_json(&report);
     }
+    print(&report);
     Ok(())
 }
 
@@ -64,10 +63,9 @@ fn files(log: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(log).with_context(|| format!("{at}"))? {
         let name = entry.with_context(|| format!("{at}"))?.file_name().to_string_lossy().into_owned();
-        let age = match name.strip_prefix("load.jsonl") {
-            Some("") => Some(0),
-            Some(number) => number.strip_prefix('.').and_then(|number| number.parse::<u64>().ok()),
-            None => None,
+        let age = match name.as_str() {
+            "load.jsonl" => Some(0),
+            _ => name.strip_prefix("load.jsonl.").and_then(|number| number.parse::<u64>().ok()),
         };
         found.extend(age.map(|age| (std::cmp::Reverse(age), log.join(&name))));
     }

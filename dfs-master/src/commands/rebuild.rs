@@ -18,7 +18,7 @@ use dfs_proto::listing::{Line, ListedDisk};
 use dfs_proto::security::Blob;
 
 use super::header_dump::{self, DiskListing};
-use super::output::print_escaped;
+use super::output::{print_escaped, print_json};
 use super::secure::{self, Provisioned};
 use super::{fsck, owner};
 use crate::config::Rebuild;
@@ -43,12 +43,7 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
              all disks of all servers, or pass --accept-missing-replicas if the others are lost"
         );
     }
-    let logged = secure::Logged {
-        cluster: rebuilt.report.cluster,
-        authority: None,
-        masters: 1,
-        is_on_loopback: false,
-    };
+    let logged = secure::Logged::unknown(rebuilt.report.cluster);
     let saved = args.ca.as_deref().map(|file| logged.require_authority(file)).transpose()?;
     let seeds: Vec<Blob> = saved.iter().flat_map(|old| old.0.sealing_seeds()).collect();
     let written = owner::preserve(dir, || write(dir, &rebuilt, !args.options.open, &seeds));
@@ -114,8 +109,7 @@ impl DiskListing for Disk {
 
 fn show(args: &Rebuild, report: &Report) -> anyhow::Result<()> {
     if args.json {
-        println!("{}", serde_json::to_string_pretty(report)?);
-        return Ok(());
+        return print_json(report);
     }
     for kind in RemarkKind::ALL {
         let remarks = report.remarks.iter().filter(|remark| remark.kind == kind);
@@ -148,14 +142,8 @@ fn write(
     former_seeds: &[Blob],
 ) -> anyhow::Result<Option<Provisioned>> {
     let Rebuilt { at, checkpoint: image, report } = rebuilt;
-    let Report { cluster, generation, chunk_size, goal, .. } = report;
-    let identity = Identity {
-        cluster: *cluster,
-        generation: *generation,
-        chunk_size: *chunk_size,
-        created: clock::now().wall.sec,
-        goal: *goal,
-    };
+    let Report { cluster, generation, chunk_size, goal, .. } = *report;
+    let identity = Identity { cluster, generation, chunk_size, created: clock::now().wall.sec, goal };
     std::fs::create_dir_all(dir)?;
     let disk = RealDisk::new(dir)?;
     wal::prepare(&disk)?;
@@ -167,14 +155,14 @@ fn write(
     image.write(&mut |section, block| writer.block(section, block))?;
     writer.finish()?;
     let provision = || {
-        let mut authority = Authority::create(*cluster)?;
+        let mut authority = Authority::create(cluster)?;
         authority.0.former_seeds = former_seeds.to_vec();
         secure::provision(dir, &authority, secure::options())
     };
     let provisioned = is_secure.then(provision).transpose()?;
     wal::complete(&disk, &identity, crate::config::log_config(), *at)?;
     // Verify the directory by reading it as a start and `dfs fsck --master-dir` do.
-    let findings = fsck::findings(dir, &disk);
+    let findings = fsck::check_dir(dir, &disk).map(|mut checker| fsck::defects(&mut checker));
     if !matches!(&findings, Ok(0)) {
         disk.remove(wal::IDENTITY)?;
         disk.sync_dir("")?;

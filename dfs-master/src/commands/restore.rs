@@ -23,8 +23,7 @@ use dfs_master::core::offline;
 use dfs_master::wal::{self, EntryId, Identity, Options};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, ServerId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
-use dfs_proto::words::in_words;
-use dfs_proto::words::shell_word;
+use dfs_proto::words::{in_words, shell_word};
 use serde::Serialize;
 
 use super::fsck::{check_state, defects};
@@ -124,14 +123,7 @@ impl Found {
     }
 
     fn identity(&self) -> Identity {
-        let about = self.copy.about;
-        Identity {
-            cluster: about.cluster,
-            generation: about.facts.made_in,
-            chunk_size: about.facts.chunk_size,
-            goal: about.facts.goal,
-            created: about.facts.created,
-        }
+        start::identity(self.copy.about.cluster, self.copy.about.facts)
     }
 }
 
@@ -154,14 +146,9 @@ pub(crate) fn run(args: &Restore) -> anyhow::Result<()> {
     if let Some(dir) = &args.data {
         target::check(dir)?;
     }
-    match &args.backup {
-        Some(dir) => {
-            let copy = backup::read(dir)?;
-            let cluster = copy.about.cluster;
-            restore(args, cluster, vec![examine(None, dir.clone(), copy)], None)
-        }
-        None => restore_from_disks(args),
-    }
+    let Some(dir) = &args.backup else { return restore_from_disks(args) };
+    let copy = backup::read(dir)?;
+    restore(args, copy.about.cluster, vec![examine(None, dir.clone(), copy)], None)
 }
 
 fn restore_from_disks(args: &Restore) -> anyhow::Result<()> {

@@ -16,7 +16,7 @@ use dfs_proto::ids::ClusterId;
 use dfs_proto::security::Mode;
 
 pub(super) use self::authority::{Logged, Provisioned, options, provision};
-use super::output::print_escaped;
+use super::output::{print_escaped, print_json};
 use super::owner;
 use crate::config::{Secure, SecureStep};
 
@@ -52,14 +52,11 @@ impl Directory<'_> {
 }
 
 pub(crate) fn run(args: &Secure) -> anyhow::Result<()> {
+    let json = args.json;
     match &args.step {
-        SecureStep::Begin { data } => begin(&Directory::open(data)?, args.json),
-        SecureStep::Recover(CaRecovery::Restore { data, ca }) => {
-            restore(&Directory::open(data)?, ca, args.json)
-        }
-        SecureStep::Recover(CaRecovery::Reset { data, yes }) => {
-            reset(&Directory::open(data)?, *yes, args.json)
-        }
+        SecureStep::Begin { data } => begin(&Directory::open(data)?, json),
+        SecureStep::Recover(CaRecovery::Restore { data, ca }) => restore(&Directory::open(data)?, ca, json),
+        SecureStep::Recover(CaRecovery::Reset { data, yes }) => reset(&Directory::open(data)?, *yes, json),
     }
 }
 
@@ -69,12 +66,7 @@ fn begin(dir: &Directory<'_>, json: bool) -> anyhow::Result<()> {
         !files.credential().exists(),
         "{at} already has a CA; `dfs status` shows the mode, and `dfs secure finish` ends a conversion"
     );
-    let logged = dir.logged.unwrap_or(Logged {
-        cluster: dir.cluster,
-        authority: None,
-        masters: 1,
-        is_on_loopback: false,
-    });
+    let logged = dir.logged.unwrap_or(Logged::unknown(dir.cluster));
     ensure!(
         logged.authority.is_none(),
         "this cluster already has a CA, but {at} lacks it; use `dfs join` with a master token if another master has \
@@ -88,7 +80,7 @@ fn begin(dir: &Directory<'_>, json: bool) -> anyhow::Result<()> {
     };
     let provisioned = provision(dir.path, &authority, Provision { mode: Mode::Mixed, ..options() })?;
     if json {
-        return provisioned.print_json();
+        return print_json(&provisioned);
     }
     print_escaped!("created the CA of cluster {}", dir.cluster);
     provisioned.show_files();
@@ -105,7 +97,7 @@ fn restore(dir: &Directory<'_>, ca: &Path, json: bool) -> anyhow::Result<()> {
     let logged = dir.logged.with_context(|| format!("the master of {at} is running; stop it first"))?;
     let provisioned = provision(dir.path, &logged.require_authority(ca)?, options())?;
     if json {
-        return provisioned.print_json();
+        return print_json(&provisioned);
     }
     print_escaped!("restored the CA of cluster {}; start the master", dir.cluster);
     provisioned.show_admin();
@@ -147,7 +139,7 @@ fn reset(dir: &Directory<'_>, yes: bool, json: bool) -> anyhow::Result<()> {
     }
     let provisioned = provision(dir.path, &authority, Provision { replace: true, ..options() })?;
     if json {
-        return provisioned.print_json();
+        return print_json(&provisioned);
     }
     print_escaped!("replaced the CA of cluster {}", dir.cluster);
     provisioned.show_files();

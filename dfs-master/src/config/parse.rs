@@ -20,10 +20,13 @@ pub(super) fn delay_ms(text: &str) -> Result<u64> {
     milliseconds(text, Duration::from_secs(1))
 }
 
+/// Parses a size, and returns `advice` as the error if it is below `least`.
+fn size_from(text: &str, least: u64, advice: &'static str) -> Result<u64> {
+    Some(values::size(text, 1)?).filter(|bytes| *bytes >= least).context(advice)
+}
+
 pub(super) fn memory_limit(text: &str) -> Result<u64> {
-    let bytes = values::size(text, 1)?;
-    ensure!(bytes >= 64 * MIB, "use at least 64MiB, such as 16G");
-    Ok(bytes)
+    size_from(text, 64 * MIB, "use at least 64MiB, such as 16G")
 }
 
 pub(super) fn renew_after_ms(text: &str) -> Result<u64> {
@@ -56,9 +59,7 @@ pub(super) fn session_lease_ms(text: &str) -> Result<u64> {
 }
 
 pub(super) fn snapshot_bytes(text: &str) -> Result<u64> {
-    let bytes = values::size(text, 1)?;
-    ensure!(bytes >= 4096, "use at least 4KiB, such as 64MiB");
-    Ok(bytes)
+    size_from(text, 4096, "use at least 4KiB, such as 64MiB")
 }
 
 pub(super) fn load_log_bytes(text: &str) -> Result<u64> {
@@ -68,9 +69,7 @@ pub(super) fn load_log_bytes(text: &str) -> Result<u64> {
 }
 
 pub(super) fn audit_log_bytes(text: &str) -> Result<u64> {
-    let bytes = values::size(text, 1)?;
-    ensure!(bytes >= MIB, "use at least 1MiB, such as 10G");
-    Ok(bytes)
+    size_from(text, MIB, "use at least 1MiB, such as 10G")
 }
 
 pub(super) fn audit_keep(text: &str) -> Result<Duration> {

@@ -34,7 +34,6 @@ use self::metadata_leases::MetadataLeases;
 use self::session_table::LiveSessions;
 use crate::core::config::CoreConfig;
 use crate::core::state::State;
-use crate::core::state::chunks::ChunkSlot;
 
 /// A term's grant ids start at the term shifted left by this many bits, so that no id is issued twice.
 const GRANT_TERM_SHIFT: u32 = 40;
@@ -76,13 +75,6 @@ impl Coherence {
         }
     }
 
-    /// Remembers a new chunk, so that it can be dropped if the session ends without writing it.
-    pub(crate) fn note_allocation(&mut self, session: SessionId, at: ChunkSlot, chunk: ChunkId) {
-        if let Some(live) = self.sessions.get_mut(session) {
-            live.allocated(at.ino, at.index, chunk);
-        }
-    }
-
     pub(crate) fn sessions(&self) -> &LiveSessions {
         &self.sessions
     }
@@ -114,21 +106,6 @@ impl Coherence {
 
     pub(crate) fn abandoned(&self) -> &AbandonedWrites {
         &self.abandoned
-    }
-
-    /// Extends all session leases after the master has stalled for `ms`.
-    pub(crate) fn extend_leases(&mut self, ms: u64) {
-        self.sessions.extend_leases(ms);
-    }
-
-    /// Gives every session a fresh lease.
-    pub(crate) fn restart_leases(&mut self, now: Micros) {
-        self.sessions.restart_leases(now);
-    }
-
-    /// Records that the session has written a chunk that was allocated for it.
-    pub(crate) fn allocation_used(&mut self, session: SessionId, chunk: ChunkId) {
-        self.sessions.used(session, chunk);
     }
 
     /// Records an open handle and returns the session's grant on the inode.
@@ -169,13 +146,6 @@ impl Coherence {
     /// Records the session's last page cache invalidation for the inode. `None` means that it has read since.
     pub(crate) fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
         self.grants.note_refresh(ino, session, refresh);
-    }
-
-    /// Stops answering a session, so that its lease runs out.
-    pub(crate) fn evict(&mut self, session: SessionId) {
-        if let Some(live) = self.sessions.get_mut(session) {
-            live.evicted = true;
-        }
     }
 
     pub(crate) fn tails(&mut self) -> &mut tails::Tails {

@@ -30,7 +30,7 @@ const STALL_MS: u64 = 1_000;
 const REVIEW_MS: u64 = 250;
 
 /// The dispatcher's own state.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Dispatcher {
     /// The term in which Raft made this node the leader, while it is.
     elected_in: Option<Term>,
@@ -199,17 +199,16 @@ impl Core {
     /// previous one, and miss a loss of those records.
     fn reregister_servers(&mut self) {
         self.end_recovery_sessions();
-        let conns: Vec<_> = self.cluster.servers().iter().filter_map(|(_, live)| live.conn).collect();
-        for conn in conns {
-            self.disconnected(conn);
-            self.engine.emit(Effect::CloseConn { conn });
-        }
+        self.close_conns(self.cluster.servers().iter().filter_map(|(_, live)| live.conn).collect());
     }
 
     /// Makes the clients resume, so that they learn the cache lease.
     fn reconnect_clients(&mut self) {
-        let conns: Vec<_> =
-            self.engine.links().filter(|(_, link)| link.session.is_some()).map(|(conn, _)| conn).collect();
+        let clients = self.engine.links().filter(|(_, link)| link.session.is_some());
+        self.close_conns(clients.map(|(conn, _)| conn).collect());
+    }
+
+    fn close_conns(&mut self, conns: Vec<ConnId>) {
         for conn in conns {
             self.disconnected(conn);
             self.engine.emit(Effect::CloseConn { conn });

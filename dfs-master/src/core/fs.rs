@@ -45,8 +45,6 @@ use self::staging::Staging;
 use self::truncate::Truncations;
 use self::unshare::Unsharing;
 use self::uploads::ShareWaits;
-use crate::core::engine::request::Caller;
-use crate::core::state::command::Origin;
 
 /// File operations that are in progress.
 #[derive(Debug, Default)]
@@ -91,8 +89,7 @@ impl Fs {
         &self.truncations
     }
 
-    /// Returns the caller of a truncation in progress, so that a retry can replace it.
-    pub(crate) fn truncation_caller(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
-        self.truncations.caller_of(origin)
+    pub(crate) fn truncations_mut(&mut self) -> &mut Truncations {
+        &mut self.truncations
     }
 }

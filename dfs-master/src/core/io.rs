@@ -50,7 +50,7 @@ pub struct DiskSpace {
 }
 
 /// Identifies a connection. The driver assigns it and never reuses it within a process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default)]
 pub struct ConnId(pub u64);
 
 /// Identifies a request that awaits its reply. The driver assigns it, and it is unique on its connection.
@@ -89,13 +89,10 @@ impl Peer {
 /// An event that the driver passes to the core.
 #[derive(Clone, Debug)]
 pub enum Input {
-    Connected {
-        conn: ConnId,
-        peer: Peer,
-    },
-    Disconnected {
-        conn: ConnId,
-    },
+    /// A connection has completed its handshake.
+    Connected { conn: ConnId, peer: Peer },
+    /// A connection has closed.
+    Disconnected { conn: ConnId },
     /// A request; `rid` and `done` are the header's first two words, and `sender` the others. `via` is its payload.
     Request {
         conn: ConnId,
@@ -108,36 +105,20 @@ pub enum Input {
         body: Bytes,
     },
     /// The result of a call. A call that timed out or lost its connection also gets one.
-    CallResult {
-        call: CallNum,
-        result: Result<Bytes, Status>,
-    },
+    CallResult { call: CallNum, result: Result<Bytes, Status> },
     /// The [`Effect::Persist`] with this number and all earlier ones are complete: synced if `must_sync` was set,
     /// otherwise written to the file.
-    Persisted {
-        number: u64,
-    },
+    Persisted { number: u64 },
     /// The log is durable up to this index.
-    Durable {
-        index: LogIndex,
-    },
+    Durable { index: LogIndex },
     /// The checkpoint taken at this index is on the disk and was read back.
-    CheckpointDone {
-        index: LogIndex,
-        term: Term,
-    },
+    CheckpointDone { index: LogIndex, term: Term },
     /// The checkpoint could not be written. The core requests another later.
-    CheckpointFailed {
-        index: LogIndex,
-    },
+    CheckpointFailed { index: LogIndex },
     /// A message from another master.
-    Peer {
-        envelope: Box<Envelope>,
-    },
+    Peer { envelope: Box<Envelope> },
     /// How [`Effect::FetchCheckpoint`] ended: the loaded state, whose file is on the disk, or the reason for the failure.
-    CheckpointFetched {
-        result: Result<StateCheckpoint, String>,
-    },
+    CheckpointFetched { result: Result<StateCheckpoint, String> },
     /// This master's directory has credentials that the log may lack.
     Bootstrap(Box<Bootstrap>),
     /// This master has a new credential or key.

@@ -18,11 +18,13 @@ mod schedules;
 mod snapshots;
 mod trash;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{CopyProgress, ProtectionReport, SnapshotCharges, Subject, TrackFile, Undelete};
+use dfs_proto::protect::{
+    CopyProgress, DeleteSnapshot, ProtectionReport, SnapshotCharges, Subject, TrackFile, Undelete,
+};
 use dfs_proto::request::Op;
 use dfs_proto::security::{Mode, PrincipalRole};
 use dfs_proto::status::Status;
@@ -34,7 +36,6 @@ use self::diffs::Diffs;
 use self::excess::Excess;
 use self::expiry::Expiry;
 use self::passes::Passes;
-use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
@@ -63,7 +64,8 @@ pub(crate) struct Protection {
     diffs: Diffs,
     excess: Excess,
     expiry: Expiry,
-    scheduler: Scheduler,
+    /// The directories whose last scheduled snapshot failed, with the time of the next attempt.
+    failed_schedules: BTreeMap<Ino, Micros>,
     /// Full quotas whose event is already recorded. A quota leaves this set when it is no longer full.
     full_quotas: BTreeSet<Subject>,
     /// Background records that are not applied yet. No more are proposed meanwhile.
@@ -121,7 +123,7 @@ impl Request {
 
 /// A status with an explanation for the operator.
 #[derive(Debug)]
-struct Refusal(Status, String);
+pub(crate) struct Refusal(Status, String);
 
 impl From<Status> for Refusal {
     fn from(status: Status) -> Refusal {
@@ -150,19 +152,17 @@ fn refusal(status: Status, why: impl Into<String>) -> Refusal {
     Refusal(status, why.into())
 }
 
+fn not_permitted(why: &str) -> Refusal {
+    refusal(Status::NotPermitted, why)
+}
+
 impl Core {
     /// Serves one of the requests in [`dfs_proto::protect`] that tools send.
     pub(crate) fn protect_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) {
         let relayed_from = self.engine.link(caller.conn).and_then(|link| Some(link.peer.relayed?.top));
         let user = self.tool_user(caller, limits);
-        let request = Request {
-            caller,
-            authority: self.authority(caller, &user),
-            user,
-            limits,
-            relayed_from,
-            requester: self.requester_of(caller),
-        };
+        let (authority, requester) = (self.authority(caller, &user), self.requester_of(caller));
+        let request = Request { caller, user, authority, limits, relayed_from, requester };
         if let Err(Refusal(status, why)) = self.serve_protect(request, body) {
             self.fail_with(caller, status, why);
         }
@@ -189,7 +189,7 @@ impl Core {
             Op::RestoreTrash => self.restore_trash(request, decode(body)?),
             Op::PurgeTrash => self.purge_trash(&request, decode(body)?),
             Op::CreateSnapshot => self.create_snapshot(&request, decode(body)?),
-            Op::DeleteSnapshot => self.delete_snapshot(&request, decode(body)?),
+            Op::DeleteSnapshot => self.delete_snapshot(&request, decode::<DeleteSnapshot>(body)?.id),
             Op::ListSnapshots => self.list_snapshots(&request, decode(body)?),
             Op::CountSnapshots => self.count_snapshots(&request, decode(body)?),
             Op::DiffSnapshots => self.diff_snapshots(&request, &decode(body)?),
@@ -208,8 +208,7 @@ impl Core {
         }
         let current = self.state.ns.tracked_files.by_key.get(&key).copied();
         if current.is_some() == ino.is_some() {
-            self.reply(request.caller, &current);
-            return Ok(());
+            return self.respond(request.caller, &current);
         }
         if let Some(ino) = ino {
             self.check_visible(request, ino)?;
@@ -232,11 +231,10 @@ impl Core {
     /// Checks that the request's user may change the settings and snapshots of a directory.
     fn check_owner(&self, request: &Request, dir: Ino) -> Result<(), Refusal> {
         self.tool_confinement(request.caller, request.limits).change(&[dir])?;
-        if request.user.owns(&self.state.ns.live_dir(dir)?) {
-            self.check_mirror_target(request, dir)
-        } else {
-            Err(refusal(Status::NotPermitted, "only the owner of the directory or root may do this"))
+        if !request.user.owns(&self.state.ns.live_dir(dir)?) {
+            return Err(not_permitted("only the owner of the directory or root may do this"));
         }
+        self.check_mirror_target(request, dir)
     }
 
     /// Proposes the change of a setting, unless a higher authority protects it.
@@ -258,11 +256,8 @@ impl Core {
         // Schedules and commands must work during a rolling upgrade.
         let is_upgrading = !self.state.group.accepts(AUTHORITY_VERSION);
         let command = if is_upgrading { command.without_authority() } else { command };
-        let caller = if command.new_snapshot().is_some() {
-            self.snapshot_caller()
-        } else {
-            step.caller_mut().copied()
-        };
+        let is_snapshot = command.new_snapshot().is_some();
+        let caller = if is_snapshot { self.snapshot_caller() } else { step.caller_mut().copied() };
         let requester = match &step {
             Step::Restored(request, _) | Step::Purged(request, _) | Step::Copied(request, ..) => {
                 request.requester.clone()
@@ -315,7 +310,7 @@ impl Core {
             }
             (Step::Snapshot, _) => self.snapshot_logged(result),
             (Step::Copied(request, token, progress), _) => {
-                self.batch_copied(&request, token, result.map(|()| progress))
+                self.batch_copied(request.caller, token, result.map(|()| progress))
             }
         }
     }
@@ -361,24 +356,20 @@ impl Core {
 
     pub(crate) fn protection_report(&self) -> ProtectionReport {
         let ns = &self.state.ns;
-        let (trash_purged_early, last_purge) = self.protection.expiry.purged_early();
+        let (expiry, has_versions) = (&self.protection.expiry, ns.saved_versions() > 0);
         ProtectionReport {
             quotas: self.live_quotas().count() as u64,
             quotas_full: self.live_quotas().filter(|subject| ns.is_quota_full(*subject)).count() as u64,
             trash_keep_s: ns.retention(Ino::ROOT),
             trash_entries: ns.trash().len(),
             trash_bytes: ns.trash_usage().trash_bytes,
-            trash_purged_early,
-            trash_purged_early_ago_ms: last_purge.map(|at| self.now.mono.ms_since(at)),
+            trash_purged_early: expiry.purged_early,
+            trash_purged_early_ago_ms: expiry.last_purge.map(|at| self.now.mono.ms_since(at)),
             snapshots: ns.snapshots().len() as u64,
             snapshot_schedules: self.live_schedules().count() as u64,
-            snapshot_bytes: if ns.saved_versions() == 0 {
-                0
-            } else {
-                self.cluster.census().counts().snapshot_bytes
-            },
+            snapshot_bytes: if has_versions { self.cluster.census().counts().snapshot_bytes } else { 0 },
             snapshot_inodes: ns.saved_versions(),
-            snapshot_schedules_failing: self.protection.scheduler.failing(),
+            snapshot_schedules_failing: self.protection.failed_schedules.len() as u64,
             memory_bytes: self.engine.growth().memory().used,
             memory_limit_bytes: self.engine.growth().memory().limit,
             memory_pressure: self.engine.growth().pressure(),

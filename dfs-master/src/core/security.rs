@@ -99,10 +99,8 @@ impl Core {
     /// Returns a value that changes whenever [`Security::trust`] of [`Core::security`] does.
     #[must_use]
     pub fn trust_version(&self) -> (u64, Option<u64>) {
-        (
-            self.state.security.settings.epoch + self.guard.learned,
-            self.pending_bootstrap().map(|bootstrap| bootstrap.master.0),
-        )
+        let master = self.pending_bootstrap().map(|bootstrap| bootstrap.master.0);
+        (self.state.security.settings.epoch + self.guard.learned, master)
     }
 
     pub(crate) fn security_tick(&mut self) {

@@ -68,22 +68,15 @@ impl Class {
             }
             O::Readdir | O::ReaddirXattr | O::ListKeys | O::LeaseDir => Class::Operation(Kind::Listing),
             O::Open => Class::Operation(Kind::Open),
-            O::Create | O::Mkdir | O::Mknod | O::Symlink | O::Link | O::LinkUnnamed | O::Publish => {
-                Class::Operation(Kind::Change)
-            }
-            O::Unlink | O::UnlinkIf | O::Rmdir | O::Rename | O::RenameWhiteout => {
-                Class::Operation(Kind::Change)
-            }
+            O::Create | O::Mkdir | O::Mknod | O::Symlink | O::Link => Class::Operation(Kind::Change),
+            O::LinkUnnamed | O::Publish | O::Rename | O::RenameWhiteout => Class::Operation(Kind::Change),
+            O::Unlink | O::UnlinkIf | O::Rmdir => Class::Operation(Kind::Change),
             O::Setattr | O::Setxattr | O::Removexattr => Class::Operation(Kind::Change),
             O::ApplyChanges | O::GrantDir | O::CreateStaged | O::CreateUnnamed => Class::Preparation,
             O::ChargeUpload | O::JoinUpload => Class::Preparation,
-            O::MapRead | O::MapWrite | O::Commit | O::OpenChunks | O::DropHoles | O::ShareChunk => {
-                Class::Support
-            }
-            O::FinalizeWritten | O::Reserve | O::TellSize | O::Release | O::GrantBack | O::StatfsAt => {
-                Class::Support
-            }
-            O::SetLock | O::TestLock | O::CancelLock => Class::Support,
+            O::MapRead | O::MapWrite | O::Commit | O::OpenChunks | O::DropHoles => Class::Support,
+            O::ShareChunk | O::FinalizeWritten | O::Reserve | O::TellSize | O::StatfsAt => Class::Support,
+            O::Release | O::GrantBack | O::SetLock | O::TestLock | O::CancelLock => Class::Support,
         })
     }
 }

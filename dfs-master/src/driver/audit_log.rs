@@ -244,7 +244,7 @@ impl Writer {
         let failure = result.err().map(|error| error.to_string());
         match (&failure, &self.failure) {
             (Some(why), None) => {
-                log::error!("cannot write the audit log in {}: {why}", self.files.dir().display())
+                log::error!("cannot write the audit log in {}: {why}", self.files.dir.display())
             }
             (None, Some(_)) => log::info!("the audit log is being written again"),
             _ => {}

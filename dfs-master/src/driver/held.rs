@@ -3,16 +3,17 @@
 //! Invariant: on an ordered connection (one with held calls or notifications), nothing overtakes a held effect. Replies
 //! to clients may be reordered, because each belongs to a separate request.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use dfs_master::core::ConnId;
 use dfs_proto::ids::LogIndex;
 
-use crate::driver::{Queue, Send};
+use crate::driver::Send;
 
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    queue: Queue,
+    /// Ordered by log index and then by arrival.
+    queue: BTreeMap<(LogIndex, u64), (ConnId, Send)>,
     /// Counts arrivals, to preserve the order of effects with the same index.
     arrived: u64,
     /// The highest index and the number of held ordered effects, by connection.

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::{fs, io};
 
 use dfs_master::core::LoadSecond;
@@ -41,14 +41,9 @@ impl LoadLog {
     }
 
     pub(crate) fn push(&self, second: Box<LoadSecond>) {
-        match self.queue.try_send(second) {
-            Ok(()) => {}
-            // The thread can end early only by a panic, which aborts the process.
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
-                if self.lost.fetch_add(1, Ordering::Relaxed) == 0 {
-                    log::warn!("dropping load log samples: the disk is too slow");
-                }
-            }
+        // The thread can end early only by a panic, which aborts the process. An error therefore means a full queue.
+        if self.queue.try_send(second).is_err() && self.lost.fetch_add(1, Ordering::Relaxed) == 0 {
+            log::warn!("dropping load log samples: the disk is too slow");
         }
     }
 }

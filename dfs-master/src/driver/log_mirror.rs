@@ -68,8 +68,7 @@ impl Driver {
     pub(super) fn mirror_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
         let PeerSaid::Hello(hello) = &conn.peer().said else { return };
         if !matches!(hello.role, Role::ChunkServer | Role::Tool | Role::Master) {
-            reply.fail(Status::WrongRole, "only masters, chunk servers and tools may read the log");
-            return;
+            return reply.fail(Status::WrongRole, "only masters, chunk servers and tools may read the log");
         }
         if !self.lock().core.may_read_log(ConnId(conn.id())) {
             return reply.fail(Status::Access, "this server is not one of the chosen log mirrors");
@@ -90,9 +89,7 @@ impl Driver {
                 self.on_thread(reply, move |driver, log| log.read_for_member(&driver.disk, &header, &read));
             }
             Ok(read) => {
-                let mut budget = self.read_limiter.budget.lock();
-                let granted = budget.take(clock::now().mono, u64::from(read.len));
-                drop(budget);
+                let granted = self.read_limiter.budget.lock().take(clock::now().mono, u64::from(read.len));
                 if granted {
                     self.on_thread(reply, move |driver, log| log.read(&driver.disk, &header, &read));
                 } else {
@@ -111,8 +108,7 @@ impl Driver {
         let before = self.read_limiter.running.fetch_add(1, Ordering::Relaxed);
         let running = Running(Arc::clone(self));
         if before >= READS_MAX {
-            reply.fail(Status::Overloaded, "log transfer limit reached");
-            return;
+            return reply.fail(Status::Overloaded, "log transfer limit reached");
         }
         self.runtime.spawn_blocking(move || reply.send(work(&running.0, running.0.log_view())));
     }

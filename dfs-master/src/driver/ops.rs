@@ -61,14 +61,10 @@ async fn gather(request: Ops, peers: Vec<(String, Conn)>) -> Vec<DaemonOps> {
     let mut tasks = JoinSet::new();
     for (name, conn) in peers {
         tasks.spawn(async move {
-            let at = match conn.call(&of_peer, TIMEOUT).await {
-                Ok(reply) => Some(reply.body),
-                Err(error) => {
-                    log::debug!("cannot list the requests in flight on {name}: {error}");
-                    None
-                }
-            };
-            DaemonOps { name, at }
+            let reply = conn.call(&of_peer, TIMEOUT).await;
+            let reply = reply
+                .inspect_err(|error| log::debug!("cannot list the requests in flight on {name}: {error}"));
+            DaemonOps { name, at: reply.ok().map(|reply| reply.body) }
         });
     }
     let mut daemons = vec![DaemonOps { name: "master".to_owned(), at: Some(in_flight(&request)) }];

@@ -72,10 +72,9 @@ impl Driver {
         let bootstrap =
             self.keys.files.load_bootstrap()?.filter(|bootstrap| bootstrap.master == own.principal);
         // A join or a renewal reports a missing CA.
-        let key = self
-            .signer()
-            .ok()
-            .map(|ca| Fingerprint::of(&[b"dfs revocations\0".as_slice(), ca.0.key.pkcs8()].concat()));
+        let key = self.signer().ok();
+        let key =
+            key.map(|ca| Fingerprint::of(&[b"dfs revocations\0".as_slice(), ca.0.key.pkcs8()].concat()));
         let mut inner = self.lock();
         if inner.published.own == Some(own) {
             // Another thread was faster.
@@ -147,28 +146,24 @@ impl Driver {
 
     /// Serves the requests that need the CA's key.
     pub(super) fn key_request(self: &Arc<Driver>, conn: &Conn, frame: Frame, reply: Responder) {
-        let (driver, caller) = (Arc::clone(self), conn.peer().authn.identity());
-        let conn = conn.clone();
+        let (driver, conn) = (Arc::clone(self), conn.clone());
         tokio::spawn(async move {
-            let header = &frame.header;
-            let result = match (header.op, caller) {
-                (Op::Join, _) => driver.join(&frame).await.map(|issued| Outgoing::reply(header, &issued)),
-                (Op::Renew, Some(caller)) => {
-                    driver.renew(&frame, caller).await.map(|issued| Outgoing::reply(header, &issued))
-                }
-                (Op::GetSealingKeys, _) => {
-                    driver.sealing_keys(&conn, &frame).map(|keys| Outgoing::reply(header, &keys))
-                }
-                (Op::ExportAuthority, _) => {
-                    driver.export_authority(&conn).map(|key| Outgoing::reply(header, &key))
-                }
-                _ => Err((Status::WrongRole, "only the holder of a credential can renew it".to_owned())),
-            };
-            match result {
+            match driver.serve_with_key(&conn, &frame).await {
                 Ok(out) => reply.send(out),
                 Err((status, detail)) => reply.fail(status, &detail),
             }
         });
+    }
+
+    async fn serve_with_key(self: &Arc<Driver>, conn: &Conn, frame: &Frame) -> Result<Outgoing, Refusal> {
+        let header = &frame.header;
+        Ok(match (header.op, conn.peer().authn.identity()) {
+            (Op::Join, _) => Outgoing::reply(header, &self.join(frame).await?),
+            (Op::Renew, Some(caller)) => Outgoing::reply(header, &self.renew(frame, caller).await?),
+            (Op::GetSealingKeys, _) => Outgoing::reply(header, &self.sealing_keys(conn, frame)?),
+            (Op::ExportAuthority, _) => Outgoing::reply(header, &self.export_authority(conn)?),
+            _ => return Err((Status::WrongRole, "only the holder of a credential can renew it".to_owned())),
+        })
     }
 
     async fn join(self: &Arc<Driver>, frame: &Frame) -> Result<Issued, Refusal> {
@@ -207,11 +202,8 @@ impl Driver {
         if self.keyring().identity().is_none() {
             return Ok(None);
         }
-        let holder = conn
-            .peer()
-            .authn
-            .principal()
-            .map_or_else(|| "a local admin".to_owned(), |id| format!("credential {id}"));
+        let principal = conn.peer().authn.principal();
+        let holder = principal.map_or_else(|| "a local admin".to_owned(), |id| format!("credential {id}"));
         log::info!("{holder} copies the CA's key");
         self.signer().map(|authority| Some(authority.0)).map_err(|error| (Status::Io, error.to_string()))
     }

@@ -13,8 +13,9 @@ use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheck
 use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{self, ConfState, EntryKind, Identity, IdentityError, LogWriter, NodeId, Options};
 use dfs_proto::conn::{Keyring, host_name};
+use dfs_proto::control::ClusterFacts;
 use dfs_proto::group::AdminPort;
-use dfs_proto::ids::LogIndex;
+use dfs_proto::ids::{ClusterId, LogIndex};
 use dfs_proto::security::Mode;
 use dfs_proto::words::{printable, shell_word};
 
@@ -43,6 +44,12 @@ pub(crate) fn apply_default_listen(run: &mut Run) -> anyhow::Result<()> {
         std::fs::read_to_string(&path).with_context(|| shell_word(&path))?.trim().clone_into(&mut run.listen);
     }
     Ok(())
+}
+
+/// Returns the identity of a cluster that another master has described.
+pub(crate) fn identity(cluster: ClusterId, facts: ClusterFacts) -> Identity {
+    let ClusterFacts { made_in, chunk_size, goal, created } = facts;
+    Identity { cluster, generation: made_in, chunk_size, goal, created }
 }
 
 /// The recovered components of a master.
@@ -99,19 +106,11 @@ pub(crate) fn prepare(data: &Path) -> anyhow::Result<RealDisk> {
 
 /// Returns an entry of the directory that no `init`, even an interrupted one, would have left there.
 fn foreign_entry(dir: &std::path::Path) -> std::io::Result<Option<String>> {
-    const OURS: [&str; 8] = [
-        ".lock",
-        MasterFiles::DIR,
-        "cluster.json",
-        member::PATH,
-        LISTEN_FILE,
-        "log",
-        "snapshot",
-        "lost+found",
-    ];
+    let folders = [MasterFiles::DIR, wal::DIR, wal::checkpoint::DIR, "lost+found"];
+    let files = [dfs_disk::LOCK_FILE, wal::IDENTITY, member::PATH, LISTEN_FILE];
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if !OURS.contains(&name.as_str()) && !name.ends_with(".tmp") {
+        if !folders.iter().chain(&files).any(|ours| name == *ours) && !name.ends_with(".tmp") {
             return Ok(Some(name));
         }
     }

@@ -33,7 +33,7 @@ impl StepCause {
 }
 
 /// Statistics since startup.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Stats {
     /// The time from a request's arrival to its reply, including any wait for the disk.
     pub(crate) ops: OpTimes,
@@ -45,27 +45,15 @@ pub(crate) struct Stats {
     /// Records that were appended to the log.
     pub(crate) records: Count,
     pub(crate) checkpoints: Histogram,
-    pub(crate) began: Micros,
-    /// When this process last completed a checkpoint; 0 before the first.
+    /// When this process last completed a checkpoint, or else when it started.
     checkpoint_at: AtomicU64,
 }
 
-impl Default for Stats {
-    fn default() -> Stats {
-        Stats {
-            ops: OpTimes::default(),
-            log_syncs: Histogram::new(),
-            steps: Histogram::new(),
-            busy_us: Count::new(),
-            records: Count::new(),
-            checkpoints: Histogram::new(),
-            began: clock::mono(),
-            checkpoint_at: AtomicU64::new(0),
-        }
-    }
-}
-
 impl Stats {
+    pub(super) fn new() -> Stats {
+        Stats { checkpoint_at: AtomicU64::new(clock::mono().0), ..Stats::default() }
+    }
+
     pub(super) fn stepped(&self, cause: StepCause, began: Micros) {
         let us = clock::mono().0.saturating_sub(began.0);
         self.steps.took_us(us);
@@ -83,7 +71,7 @@ impl Stats {
 
     /// Returns the time since the last checkpoint, or since startup if none was written.
     pub(crate) fn checkpoint_age_ms(&self) -> u64 {
-        let at = Micros(self.checkpoint_at.load(Ordering::Relaxed).max(self.began.0));
+        let at = Micros(self.checkpoint_at.load(Ordering::Relaxed));
         clock::mono().ms_since(at)
     }
 }

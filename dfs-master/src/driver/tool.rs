@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_master::core::{ConnId, Input, Peer};
-use dfs_proto::actor::Sender;
+use dfs_proto::actor::{Sender, Via};
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::RequestId;
@@ -20,19 +20,7 @@ use crate::driver::{Driver, Inner, PendingReply, Stats};
 pub(super) const CONN: ConnId = ConnId(0);
 
 /// The body of a reply, or its error.
-type Outcome = Result<Bytes, (Status, String)>;
-
-/// The channel for one reply.
-#[derive(Debug)]
-pub(super) struct Tool(oneshot::Sender<Outcome>);
-
-impl Tool {
-    pub(super) fn reply(self, out: Outgoing, detail: String) {
-        let reply = if out.status == Status::Ok { Ok(out.meta) } else { Err((out.status, detail)) };
-        // The send fails if the caller has stopped waiting.
-        let _late = self.0.send(reply);
-    }
-}
+pub(super) type Outcome = Result<Bytes, (Status, String)>;
 
 fn connected() -> Input {
     let version = Some(env!("CARGO_PKG_VERSION").to_owned());
@@ -78,8 +66,8 @@ impl Driver {
         {
             let mut inner = self.lock();
             let req = self.number();
-            inner.pending.insert((CONN, req), PendingReply::Local(Tool(sender)));
-            let (rid, done, sender) = (RequestId(0), RequestId(0), Sender::default());
+            inner.pending.insert((CONN, req), PendingReply::Local(sender));
+            let (rid, done, sender, via) = (RequestId(0), RequestId(0), Sender::default(), Via::default());
             inner.inputs.push_back(Input::Request {
                 conn: CONN,
                 req,
@@ -87,19 +75,15 @@ impl Driver {
                 rid,
                 done,
                 sender,
-                via: Default::default(),
+                via,
                 body,
             });
             self.drive(&mut inner);
         }
-        match receiver.await {
-            Ok(reply) => {
-                rmp_serde::from_slice(&reply?).map_err(|error| (Status::Malformed, error.to_string()))
-            }
-            Err(_dropped) => {
-                Err((Status::NotLeader, "the master is no longer the leader, or is shutting down".to_owned()))
-            }
-        }
+        let dropped =
+            |_| (Status::NotLeader, "the master is no longer the leader, or is shutting down".to_owned());
+        let reply = receiver.await.map_err(dropped)??;
+        rmp_serde::from_slice(&reply).map_err(|error| (Status::Malformed, error.to_string()))
     }
 
     pub(crate) fn stats(&self) -> &Stats {

@@ -2,73 +2,61 @@
 
 use dfs_proto::group::{GroupReport, MasterReport, MasterRole, VOTERS_MAX};
 
-use super::Level;
+use super::{Alerts, Level};
 use crate::admin::elections::{FREQUENT, WINDOW_MINUTES};
 
 /// An ordinary election ends sooner, even after a split vote.
 const LEADERLESS_MS: u64 = 3_000;
 
 /// Reports the group's problems. `elections` is the number of recent leader changes.
-pub(super) fn check(group: &GroupReport, elections: usize, emit: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(group: &GroupReport, elections: usize, alerts: &mut Alerts) {
     if group.leader.is_none() && group.leaderless_ms >= LEADERLESS_MS {
-        emit(
-            Level::Critical,
-            format!("No leader for {} s", group.leaderless_ms / 1000),
-            "Either a majority of the voters is down and applications are waiting, or this master is cut off. \
-             Run `dfs master list`, then start the missing masters or repair the network.",
-        );
+        let todo = "Either a majority of the voters is down and applications are waiting, or this master is \
+                    cut off. Run `dfs master list`, then start the missing masters or repair the network.";
+        alerts.critical(format!("No leader for {} s", group.leaderless_ms / 1000), todo);
     }
     for master in &group.masters {
-        member(master, emit);
+        member(master, alerts);
     }
     if elections >= FREQUENT {
-        emit(
-            Level::Warning,
-            format!("The leader changed {elections} times in {WINDOW_MINUTES} minutes"),
-            "Check the masters for slow log syncs, overload and packet loss. `dfs events` lists the elections.",
-        );
+        let todo = "Check the masters for slow log syncs, overload and packet loss. `dfs events` lists the \
+                    elections.";
+        alerts.warning(format!("The leader changed {elections} times in {WINDOW_MINUTES} minutes"), todo);
     }
     if group.election_backoff_ms > 0 {
-        emit(
-            Level::Warning,
-            format!(
-                "Terms keep failing, so a failover now takes over {} s",
-                group.election_timeout_ms / 1000
-            ),
-            "Check the masters for overload and packet loss. The timeout shrinks again by itself; `--election-timeout` sets its base.",
-        );
+        let timeout_s = group.election_timeout_ms / 1000;
+        let todo = "Check the masters for overload and packet loss. The timeout shrinks again by itself; \
+                    `--election-timeout` sets its base.";
+        alerts.warning(format!("Terms keep failing, so a failover now takes over {timeout_s} s"), todo);
     }
     // Only the leader knows the state of every member.
     if group.serving {
-        redundancy(group, emit);
+        redundancy(group, alerts);
     }
 }
 
-fn member(master: &MasterReport, emit: &mut impl FnMut(Level, String, &str)) {
+fn member(master: &MasterReport, alerts: &mut Alerts) {
     let name = &master.name;
     if master.up == Some(false) {
         let contact = master.silent_ms.map_or_else(
             || "no contact since the election".to_owned(),
             |ms| format!("last contact {} s ago", ms / 1000),
         );
-        emit(
-            Level::Warning,
-            format!("Master {name} is down: {contact}"),
-            "Check its host and log. If it will not return, run `dfs master remove` and join a replacement.",
-        );
+        let todo = "Check its host and log. If it will not return, run `dfs master remove` and join a \
+                    replacement.";
+        alerts.warning(format!("Master {name} is down: {contact}"), todo);
     } else if let Some(trouble) = &master.trouble {
-        emit(Level::Warning, format!("Master {name} has a fault: {trouble}"), "Check its log and its disk.");
+        alerts.warning(format!("Master {name} has a fault: {trouble}"), "Check its log and its disk.");
     } else if master.catching_up {
         let lag = master.behind.map(|records| format!(": {records} records behind")).unwrap_or_default();
-        emit(
-            if master.role == MasterRole::Learner { Level::Info } else { Level::Warning },
-            format!("Master {name} is catching up{lag}"),
-            "This is normal after a join or an outage. If it lasts, check that master's disk and network.",
-        );
+        let level = if master.role == MasterRole::Learner { Level::Info } else { Level::Warning };
+        let todo =
+            "This is normal after a join or an outage. If it lasts, check that master's disk and network.";
+        alerts.add(level, format!("Master {name} is catching up{lag}"), todo);
     }
 }
 
-fn redundancy(group: &GroupReport, emit: &mut impl FnMut(Level, String, &str)) {
+fn redundancy(group: &GroupReport, alerts: &mut Alerts) {
     let voters = group.voters().count();
     let learners = group.masters.len() - voters;
     if group.failures_tolerated() == 0 {
@@ -79,15 +67,12 @@ fn redundancy(group: &GroupReport, emit: &mut impl FnMut(Level, String, &str)) {
             (1, 1) | (2, 0) => "Failover needs three voters. Add a master with `dfs setup master`.",
             _ => "Failover needs three voters. Learners are promoted once they have caught up.",
         };
-        emit(Level::Warning, "The masters tolerate no failure".to_owned(), todo);
+        alerts.warning("The masters tolerate no failure", todo);
     }
     // Two voters are reported above.
     if voters.is_multiple_of(2) && (3..VOTERS_MAX).contains(&voters) {
-        emit(
-            Level::Info,
-            format!("{voters} voters tolerate no more failures than {}", voters - 1),
-            "Add a master with `dfs setup master`, or remove one with `dfs master remove`.",
-        );
+        let todo = "Add a master with `dfs setup master`, or remove one with `dfs master remove`.";
+        alerts.info(format!("{voters} voters tolerate no more failures than {}", voters - 1), todo);
     }
 }
 
@@ -101,9 +86,9 @@ mod tests {
     const FRAGILE: &str = "Warning: The masters tolerate no failure";
 
     fn messages(group: &GroupReport, elections: usize) -> Vec<String> {
-        let mut all = Vec::new();
-        check(group, elections, &mut |level, what, _: &str| all.push(format!("{level:?}: {what}")));
-        all
+        let mut alerts = Alerts::default();
+        check(group, elections, &mut alerts);
+        alerts.0.iter().map(|alert| format!("{:?}: {}", alert.level, alert.what)).collect()
     }
 
     #[test]

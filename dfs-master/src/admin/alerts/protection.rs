@@ -2,40 +2,34 @@
 
 use dfs_proto::protect::{MemoryPressure, ProtectionReport};
 
-use super::Level;
+use super::Alerts;
 
 /// How long an early purge of the trash stays an alert.
 const PURGE_ALERT_MS: u64 = 3_600_000;
 
-pub(super) fn check(report: &ProtectionReport, emit: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(report: &ProtectionReport, alerts: &mut Alerts) {
     if report.memory_pressure != MemoryPressure::None {
-        emit(
-            Level::Critical,
+        let todo = "Applications get ENOSPC. Delete files or snapshots, or give the masters more memory.";
+        alerts.critical(
             format!("The master is near its memory limit: {}", report.memory_pressure.text()),
-            "Applications get ENOSPC. Delete files or snapshots, or give the masters more memory.",
+            todo,
         );
     }
     if report.snapshot_schedules_failing > 0 {
-        emit(
-            Level::Warning,
+        let todo = "Run `dfs events --kind snapshot-failed` for the directories and causes.";
+        alerts.warning(
             format!("Snapshot schedules that are failing: {}", report.snapshot_schedules_failing),
-            "Run `dfs events --kind snapshot-failed` for the directories and causes.",
+            todo,
         );
     }
     if let Some(ago_ms) = report.trash_purged_early_ago_ms.filter(|ago_ms| *ago_ms < PURGE_ALERT_MS) {
-        emit(
-            Level::Warning,
-            format!("Trash was purged before it expired, {} min ago", ago_ms / 60_000),
-            "The oldest deleted files can no longer be restored. `dfs events --kind trash-purged` gives the cause. \
-             Add capacity, or shorten the retention with `dfs trash set`.",
-        );
+        let todo = "The oldest deleted files can no longer be restored. `dfs events --kind trash-purged` \
+                    gives the cause. Add capacity, or shorten the retention with `dfs trash set`.";
+        alerts.warning(format!("Trash was purged before it expired, {} min ago", ago_ms / 60_000), todo);
     }
     if report.quotas_full > 0 {
-        emit(
-            Level::Info,
-            format!("Quotas that have reached a limit: {}", report.quotas_full),
-            "Applications get EDQUOT. Run `dfs quota list`, then raise the limit or delete files.",
-        );
+        let todo = "Applications get EDQUOT. Run `dfs quota list`, then raise the limit or delete files.";
+        alerts.info(format!("Quotas that have reached a limit: {}", report.quotas_full), todo);
     }
 }
 
@@ -63,8 +57,9 @@ mod tests {
             (purged(PURGE_ALERT_MS - 1), Some("trash-purged")),
             (purged(PURGE_ALERT_MS), None),
         ] {
-            let mut remedies = Vec::new();
-            check(&report, &mut |_, _, todo: &str| remedies.push(todo.to_owned()));
+            let mut alerts = Alerts::default();
+            check(&report, &mut alerts);
+            let remedies = Vec::from_iter(alerts.0.into_iter().map(|alert| alert.todo));
             assert_eq!(remedies.len(), usize::from(remedy.is_some()), "{report:?}");
             assert!(remedy.is_none_or(|remedy| remedies[0].contains(remedy)), "{remedies:?}");
         }

@@ -2,15 +2,15 @@
 
 use dfs_proto::group::{MasterUsage, Shortage};
 
-use super::Level;
+use super::{Alerts, Level};
 
-pub(super) fn check(masters: &[MasterUsage], emit: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(masters: &[MasterUsage], alerts: &mut Alerts) {
     for MasterUsage { name, resources, .. } in masters {
         for shortage in resources.shortages() {
             let level = if shortage == Shortage::DiskFull { Level::Critical } else { Level::Warning };
             let mut remedy = format!("{}.", shortage.remedy());
             remedy[..1].make_ascii_uppercase();
-            emit(level, format!("Master {name}: {}", shortage.text()), &remedy);
+            alerts.add(level, format!("Master {name}: {}", shortage.text()), &remedy);
         }
     }
 }

@@ -2,38 +2,30 @@
 
 use dfs_proto::admin::{DiskSummary, Spill, StorageReport};
 
-use super::Level;
+use super::Alerts;
 
-pub(super) fn check(report: &StorageReport, emit: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(report: &StorageReport, alerts: &mut Alerts) {
     for Spill { class, chunks } in &report.spilled {
-        emit(
-            Level::Warning,
-            format!("Chunks that are partly outside their storage class {class}: {chunks}"),
-            "The class is full or on too few hosts. Add servers or space to it; the data then moves by itself.",
-        );
+        let todo = "The class is full or on too few hosts. Add servers or space to it; the data then moves \
+                    by itself.";
+        alerts.warning(format!("Chunks that are partly outside their storage class {class}: {chunks}"), todo);
     }
     for why in &report.blocked {
-        emit(
-            Level::Warning,
-            format!("Erasure coding is waiting: {why}"),
-            "The data keeps its layout until then.",
-        );
+        alerts.warning(format!("Erasure coding is waiting: {why}"), "The data keeps its layout until then.");
     }
 }
 
-pub(super) fn check_disks(disks: &DiskSummary, emit: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check_disks(disks: &DiskSummary, alerts: &mut Alerts) {
     if let Some(shortfall) = &disks.shortfall {
-        emit(
-            Level::Warning,
-            format!("Too little space for a repair: {shortfall}"),
-            "Add disks or servers, or delete files and snapshots.",
-        );
+        let todo = "Add disks or servers, or delete files and snapshots.";
+        alerts.warning(format!("Too little space for a repair: {shortfall}"), todo);
     }
     if disks.is_partly_encrypted() {
-        emit(
-            Level::Warning,
+        let todo = "They can hold the same data. `dfs server list` and `dfs status` show which are \
+                    encrypted.";
+        alerts.warning(
             format!("Disks without encryption, beside {} with it: {}", disks.encrypted, disks.unencrypted),
-            "They can hold the same data. `dfs server list` and `dfs status` show which are encrypted.",
+            todo,
         );
     }
 }

@@ -12,11 +12,9 @@ use crate::admin::role::{own_role, role_name};
 /// Writes the metrics that every master has about itself.
 pub(super) fn own(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
     let roles = [MasterRole::Leader, MasterRole::Follower, MasterRole::Learner];
-    page.gauges(
-        "dfs_master_role_state",
-        "1 for this master's role: leader, follower or learner",
-        roles.map(|role| (vec![("role", role_name(role).to_owned())], state(role == own_role(group)))),
-    )?;
+    let help = "1 for this master's role: leader, follower or learner";
+    let rows = roles.map(|role| (vec![("role", role_name(role).to_owned())], state(role == own_role(group))));
+    page.gauges("dfs_master_role_state", help, rows)?;
     page.gauge("dfs_master_current_term", "This master's Raft term", number(group.term.0))?;
     let known = "1 if this master is the leader or knows one";
     page.gauge("dfs_master_leader_known_state", known, state(group.leader.is_some()))?;
@@ -31,95 +29,50 @@ pub(super) fn own(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
 }
 
 fn resources(page: &mut Page<'_>, own: &Resources) -> fmt::Result {
-    let gauges = [
-        (
-            "dfs_master_disk_free_bytes",
-            "Free space on the disk of this master's data directory",
-            own.disk_free_bytes,
-        ),
-        (
-            "dfs_master_disk_size_bytes",
-            "Size of the disk of this master's data directory",
-            own.disk_total_bytes,
-        ),
-        (
-            "dfs_master_memory_used_bytes",
-            "Memory that counts against this master's memory limit",
-            own.memory_used_bytes,
-        ),
-        (
-            "dfs_master_memory_limit_bytes",
-            "This master's tightest memory limit; as the leader, it refuses growth from 70 %",
-            own.memory_limit_bytes,
-        ),
-    ];
-    gauges.into_iter().try_for_each(|(name, help, value)| page.gauge(name, help, number(value)))?;
-    page.gauge(
-        "dfs_master_disk_full_state",
-        "1 if this master lacks the disk space for changes",
-        state(own.is_disk_full),
-    )?;
+    let help = "Free space on the disk of this master's data directory";
+    page.gauge("dfs_master_disk_free_bytes", help, number(own.disk_free_bytes))?;
+    let help = "Size of the disk of this master's data directory";
+    page.gauge("dfs_master_disk_size_bytes", help, number(own.disk_total_bytes))?;
+    let help = "Memory that counts against this master's memory limit";
+    page.gauge("dfs_master_memory_used_bytes", help, number(own.memory_used_bytes))?;
+    let help = "This master's tightest memory limit; as the leader, it refuses growth from 70 %";
+    page.gauge("dfs_master_memory_limit_bytes", help, number(own.memory_limit_bytes))?;
+    let help = "1 if this master lacks the disk space for changes";
+    page.gauge("dfs_master_disk_full_state", help, state(own.is_disk_full))?;
     own.audit.iter().try_for_each(|log| audit_log(page, log))
 }
 
 fn audit_log(page: &mut Page<'_>, log: &AuditHealth) -> fmt::Result {
     page.gauge("dfs_master_audit_used_bytes", "Size of this master's audit log", number(log.used_bytes))?;
-    page.gauge(
-        "dfs_master_audit_limit_bytes",
-        "Size limit of this master's audit log",
-        number(log.limit_bytes),
-    )?;
-    page.gauge(
-        "dfs_master_audit_incomplete_state",
-        "1 if this master's audit log cannot be written, or got a gap in the last hour",
-        state(log.is_failing || log.has_recent_gap),
-    )
+    let help = "Size limit of this master's audit log";
+    page.gauge("dfs_master_audit_limit_bytes", help, number(log.limit_bytes))?;
+    let help = "1 if this master's audit log cannot be written, or got a gap in the last hour";
+    page.gauge("dfs_master_audit_incomplete_state", help, state(log.is_failing || log.has_recent_gap))
 }
 
 /// Writes the metrics that only the leader has.
 pub(super) fn members(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
     let voters = group.voters().count();
-    page.gauge(
-        "dfs_master_members",
-        "Masters in the group, including learners",
-        number(group.masters.len() as u64),
-    )?;
+    let help = "Masters in the group, including learners";
+    page.gauge("dfs_master_members", help, number(group.masters.len() as u64))?;
     page.gauge("dfs_master_voting_members", "Masters that vote", number(voters as u64))?;
     let tolerated = "Further voters that can fail before the group loses its quorum";
     page.gauge("dfs_master_tolerated_failures", tolerated, number(group.failures_tolerated() as u64))?;
     let each = |value: fn(&MasterReport) -> Option<f64>| {
         group.masters.iter().filter_map(move |master| Some((labels(master), value(master)?)))
     };
-    page.gauges(
-        "dfs_master_member_up_state",
-        "1 if the member responds to the leader",
-        each(|m| m.up.map(state)),
-    )?;
-    page.gauges(
-        "dfs_master_member_voter_state",
-        "1 if the member votes, 0 for a learner",
-        each(|m| Some(state(m.role != MasterRole::Learner))),
-    )?;
-    page.gauges(
-        "dfs_master_member_silent_seconds",
-        "Time since the member's last message; absent before the first one",
-        each(|m| m.silent_ms.map(ms)),
-    )?;
-    page.gauges(
-        "dfs_master_member_behind_records",
-        "Committed log records that the member has yet to store",
-        each(|m| m.behind.map(number)),
-    )?;
-    page.gauges(
-        "dfs_master_member_catching_up_state",
-        "1 if the member is receiving a checkpoint or is too far behind to replace a failed voter",
-        each(|m| Some(state(m.catching_up))),
-    )?;
-    page.gauges(
-        "dfs_master_member_trouble_state",
-        "1 if the member reports a fault that needs an operator",
-        each(|m| Some(state(m.trouble.is_some()))),
-    )
+    let help = "1 if the member responds to the leader";
+    page.gauges("dfs_master_member_up_state", help, each(|m| m.up.map(state)))?;
+    let help = "1 if the member votes, 0 for a learner";
+    page.gauges("dfs_master_member_voter_state", help, each(|m| Some(state(m.role != MasterRole::Learner))))?;
+    let help = "Time since the member's last message; absent before the first one";
+    page.gauges("dfs_master_member_silent_seconds", help, each(|m| m.silent_ms.map(ms)))?;
+    let help = "Committed log records that the member has yet to store";
+    page.gauges("dfs_master_member_behind_records", help, each(|m| m.behind.map(number)))?;
+    let help = "1 if the member is receiving a checkpoint or is too far behind to replace a failed voter";
+    page.gauges("dfs_master_member_catching_up_state", help, each(|m| Some(state(m.catching_up))))?;
+    let help = "1 if the member reports a fault that needs an operator";
+    page.gauges("dfs_master_member_trouble_state", help, each(|m| Some(state(m.trouble.is_some()))))
 }
 
 /// Names need not be unique, so the id is a label too.

@@ -9,49 +9,36 @@ use dfs_proto::protect::{MirrorReport, ProtectionReport};
 
 pub(super) fn write_mirrors(page: &mut Page<'_>, mirrors: &[MirrorReport]) -> fmt::Result {
     let labels = |it: &MirrorReport| vec![("inode", it.ino.to_string()), ("source", it.source.clone())];
-    page.gauges(
-        "dfs_master_directory_mirror_age_seconds",
-        "Age of the last complete copy in each directory that is the target of a snapshot mirror",
-        mirrors.iter().map(|it| (labels(it), number(it.age_s))),
-    )
+    let help = "Age of the last complete copy in each directory that is the target of a snapshot mirror";
+    let rows = mirrors.iter().map(|it| (labels(it), number(it.age_s)));
+    page.gauges("dfs_master_directory_mirror_age_seconds", help, rows)
 }
 
 pub(super) fn write(page: &mut Page<'_>, report: &ProtectionReport) -> fmt::Result {
-    let gauges = [
-        ("dfs_master_quotas", "Quotas of directories, users and groups", report.quotas),
-        ("dfs_master_full_quotas", "Quotas whose usage has reached a limit", report.quotas_full),
-        (
-            "dfs_master_trash_retention_seconds",
-            "Trash retention of the root directory; 0 if its trash is off",
-            report.trash_keep_s,
-        ),
-        ("dfs_master_trash_entries", "Deleted names and file versions in the trash", report.trash_entries),
-        ("dfs_master_trash_bytes", "File data in the trash, without replicas", report.trash_bytes),
-        ("dfs_master_directory_snapshots", "Snapshots of directories", report.snapshots),
-        (
-            "dfs_master_directory_snapshot_bytes",
-            "File data that only snapshots use, without replicas",
-            report.snapshot_bytes,
-        ),
-        (
-            "dfs_master_directory_snapshot_inodes",
-            "Earlier versions of inodes that are kept in memory for snapshots",
-            report.snapshot_inodes,
-        ),
-        (
-            "dfs_master_directory_snapshot_schedules",
-            "Directories with a snapshot schedule",
-            report.snapshot_schedules,
-        ),
-        (
-            "dfs_master_directory_snapshot_failing_schedules",
-            "Snapshot schedules whose last attempt failed",
-            report.snapshot_schedules_failing,
-        ),
-    ];
-    for (name, help, value) in gauges {
-        page.gauge(name, help, number(value))?;
-    }
+    let help = "Quotas of directories, users and groups";
+    page.gauge("dfs_master_quotas", help, number(report.quotas))?;
+    let help = "Quotas whose usage has reached a limit";
+    page.gauge("dfs_master_full_quotas", help, number(report.quotas_full))?;
+    let help = "Trash retention of the root directory; 0 if its trash is off";
+    page.gauge("dfs_master_trash_retention_seconds", help, number(report.trash_keep_s))?;
+    let help = "Deleted names and file versions in the trash";
+    page.gauge("dfs_master_trash_entries", help, number(report.trash_entries))?;
+    let help = "File data in the trash, without replicas";
+    page.gauge("dfs_master_trash_bytes", help, number(report.trash_bytes))?;
+    let help = "Snapshots of directories";
+    page.gauge("dfs_master_directory_snapshots", help, number(report.snapshots))?;
+    let help = "File data that only snapshots use, without replicas";
+    page.gauge("dfs_master_directory_snapshot_bytes", help, number(report.snapshot_bytes))?;
+    let help = "Earlier versions of inodes that are kept in memory for snapshots";
+    page.gauge("dfs_master_directory_snapshot_inodes", help, number(report.snapshot_inodes))?;
+    let help = "Directories with a snapshot schedule";
+    page.gauge("dfs_master_directory_snapshot_schedules", help, number(report.snapshot_schedules))?;
+    let help = "Snapshot schedules whose last attempt failed";
+    page.gauge(
+        "dfs_master_directory_snapshot_failing_schedules",
+        help,
+        number(report.snapshot_schedules_failing),
+    )?;
     page.counter(
         "dfs_master_trash_purged_early_entries",
         "Trash entries that this leader purged before they expired, for space or because the trash was full",

@@ -3,13 +3,12 @@
 use dfs_proto::ids::Generation;
 
 use super::{CaState, Found, Report, State};
-use crate::commands::output::print_escaped;
+use crate::commands::output::{print_escaped, print_json};
 use crate::config::Restore;
 
 pub(super) fn show(args: &Restore, report: &Report) -> anyhow::Result<()> {
     if args.json {
-        println!("{}", serde_json::to_string_pretty(report)?);
-        return Ok(());
+        return print_json(report);
     }
     print_escaped!("cluster {}", report.cluster);
     report.copies.iter().for_each(|found| print_escaped!("{}", line(found)));
@@ -32,17 +31,14 @@ fn line(found: &Found) -> String {
     let about = &found.copy.about;
     let what = match &found.state {
         State::Usable { index, term, checkpoint, group } => {
-            let checkpoint = if checkpoint.0 == 0 {
-                "no checkpoint".into()
-            } else {
-                format!("checkpoint at {checkpoint}")
+            let checkpoint = match checkpoint.0 {
+                0 => "no checkpoint".to_owned(),
+                _ => format!("checkpoint at {checkpoint}"),
             };
             let incomplete = if about.whole { "" } else { ", initial sync incomplete" };
             let term = if *group { format!(" of term {term}") } else { String::new() };
-            format!(
-                "up to record {index}{term}, {checkpoint}, last written {}{incomplete}",
-                utc(found.copy.written)
-            )
+            let written = utc(found.copy.written);
+            format!("up to record {index}{term}, {checkpoint}, last written {written}{incomplete}")
         }
         State::Unusable { why } => format!("unusable: {why}"),
     };

@@ -29,6 +29,11 @@ pub(crate) struct Logged {
 }
 
 impl Logged {
+    /// Returns what is assumed of a cluster whose log cannot be read.
+    pub(crate) fn unknown(cluster: ClusterId) -> Logged {
+        Logged { cluster, authority: None, masters: 1, is_on_loopback: false }
+    }
+
     pub(crate) fn replay<D: Disk>(log: wal::Recovered<D>) -> anyhow::Result<Logged> {
         let cluster = log.identity().cluster;
         let state = offline::replay(start::read_from(log, &Startup::silent())?.state)?;
@@ -55,12 +60,10 @@ impl Logged {
 
     /// Like [`Logged::load_authority`], for a file that the operator has named.
     pub(crate) fn require_authority(&self, path: &Path) -> anyhow::Result<Authority> {
-        self.load_authority(path)?.with_context(|| {
-            format!(
-                "{} does not exist; give the file security/ca.key of a backup or a master",
-                path.display()
-            )
-        })
+        let at = path.display();
+        let missing =
+            || format!("{at} does not exist; give the file security/ca.key of a backup or a master");
+        self.load_authority(path)?.with_context(missing)
     }
 
     fn check(&self, authority: &Authority) -> anyhow::Result<()> {
@@ -99,11 +102,6 @@ fn lossy<S: serde::Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
 }
 
 impl Provisioned {
-    pub(crate) fn print_json(&self) -> anyhow::Result<()> {
-        println!("{}", serde_json::to_string_pretty(self)?);
-        Ok(())
-    }
-
     pub(crate) fn show_admin(&self) {
         print_escaped!("admin credential: {}", self.admin_credential.display());
     }

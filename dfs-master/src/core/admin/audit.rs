@@ -94,12 +94,8 @@ impl Core {
                 describe_adoption(chunk, allow_older)
             }
             CommandOp::DeleteUnknown => {
-                let request: DeleteUnknown = decode(body).ok()?;
-                format!(
-                    "recover --delete-unknown{} ({})",
-                    forced(request.force),
-                    chunks(request.chunks.len() as u64)
-                )
+                let DeleteUnknown { force, chunks: ids, .. } = decode(body).ok()?;
+                format!("recover --delete-unknown{} ({})", forced(force), chunks(ids.len() as u64))
             }
             CommandOp::JoinMaster => {
                 let JoinMaster { name, address, .. } = decode(body).ok()?;
@@ -145,11 +141,8 @@ impl Core {
     }
 
     /// Describes a recursive change only once, although it takes at least one request per directory.
-    fn describe_goal(
-        &mut self,
-        caller: Caller,
-        SetStorage { ino, goal, changes, below }: SetStorage,
-    ) -> Option<String> {
+    fn describe_goal(&mut self, caller: Caller, request: SetStorage) -> Option<String> {
+        let SetStorage { ino, goal, changes, below } = request;
         if self.engine.set_goal_walk(caller.conn, below.is_some())? && below.is_some() {
             return None;
         }
@@ -157,12 +150,8 @@ impl Core {
             goal.map(|goal| goal.goal.map_or_else(|| "cluster".to_owned(), |count| count.to_string()));
         let max = goal.and_then(|goal| goal.max).map(|max| format!("--max {max}"));
         let changes = changes.into_iter().map(|change| change.to_string());
-        let words: Vec<String> = count
-            .into_iter()
-            .chain(max)
-            .chain(changes)
-            .chain(below.map(|_| "--recursive".to_owned()))
-            .collect();
+        let recursive = below.map(|_| "--recursive".to_owned());
+        let words: Vec<String> = count.into_iter().chain(max).chain(changes).chain(recursive).collect();
         Some(format!("goal set {} {}", self.path_label(ino), words.join(" ")))
     }
 }

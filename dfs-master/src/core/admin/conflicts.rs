@@ -26,12 +26,9 @@ impl Core {
     pub(super) fn comparison_report(&self, counted: Option<u64>) -> ComparisonReport {
         let comparison = &self.state.comparison;
         let unresolved = self.state.unresolved_conflicts().count();
+        let uncompared = counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len());
         ComparisonReport {
-            uncompared: if comparison.is_complete() {
-                0
-            } else {
-                counted.unwrap_or(u64::MAX).max(1).min(self.state.chunks.len())
-            },
+            uncompared: if comparison.is_complete() { 0 } else { uncompared },
             awaits_upgrade: false,
             unverifiable: comparison.unverifiable,
             forced: self.replicas().is_comparison_forced(),
@@ -56,11 +53,8 @@ impl Core {
 
     pub(crate) fn list_conflicts(&self, ListConflicts { ino, from }: ListConflicts) -> ConflictList {
         let mut rest = self.state.comparison.conflicts.range(from..);
-        let conflicts = rest
-            .by_ref()
-            .take(SLICE)
-            .filter_map(|(id, conflict)| self.conflict_report(*id, conflict, ino))
-            .collect();
+        let slice = rest.by_ref().take(SLICE);
+        let conflicts = slice.filter_map(|(id, conflict)| self.conflict_report(*id, conflict, ino)).collect();
         ConflictList { conflicts, next: rest.next().map(|(id, _)| *id) }
     }
 
@@ -118,24 +112,14 @@ impl Core {
         self.state.comparison.conflicts.get(&id).filter(has_version).ok_or(Status::NotFound)
     }
 
-    pub(crate) fn read_conflict(
-        &mut self,
-        caller: Caller,
-        ReadConflict { id, server, blocks }: ReadConflict,
-    ) -> Result<(), Status> {
+    pub(crate) fn read_conflict(&mut self, caller: Caller, read: ReadConflict) -> Result<(), Status> {
+        let ReadConflict { id, server, blocks } = read;
         let conflict = self.conflict_on(id, server)?;
         if !blocks.iter().all(|block| conflict.blocks.contains(*block)) {
             return Err(Status::Invalid);
         }
         let request = self.replicas().read_version(id, conflict, server, blocks);
-        let is_sent = self.call(
-            server,
-            &request,
-            PendingCall::ReadConflict(caller),
-            COMMAND_DEADLINE_MS,
-            self.state.applied,
-        );
-        is_sent.then_some(()).ok_or(Status::Disconnected)
+        self.call_for_operator(server, &request, PendingCall::ReadConflict(caller))
     }
 
     pub(crate) fn conflict_read(&mut self, caller: Caller, result: Result<BlocksReply, Status>) {
@@ -146,16 +130,12 @@ impl Core {
         }
     }
 
-    pub(crate) fn resolve_conflict(
-        &mut self,
-        caller: Caller,
-        ResolveConflict { id, resolution }: ResolveConflict,
-    ) -> Result<(), Status> {
+    pub(crate) fn resolve_conflict(&mut self, caller: Caller, order: ResolveConflict) -> Result<(), Status> {
+        let ResolveConflict { id, resolution } = order;
         let (command, saved) = match (resolution, self.state.comparison.conflicts.get(&id)) {
             // A repeated request must not override the blocks that have a majority.
             (Resolution::Choose(_), Some(conflict)) if !conflict.is_undecided() => {
-                self.reply(caller, &Done {});
-                return Ok(());
+                return self.respond(caller, &Done {});
             }
             (Resolution::Choose(server) | Resolution::Override(server), _) => {
                 (self.conflict_on(id, server).map(|_| ComparisonCommand::Choose(id, server))?, Vec::new())

@@ -4,14 +4,13 @@ use dfs_proto::admin::{
     CrashLoss, Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay,
     ReplicaFault,
 };
-use dfs_proto::control::{Examine, Examined, ServerEvent, runs_of};
+use dfs_proto::control::{Examine, ServerEvent, runs_of};
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
 use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
-use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::Caller;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
@@ -93,20 +92,13 @@ impl Core {
 
     /// Returns the servers with an older replica that an operator may adopt.
     fn stale_holders(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<ServerNum> {
-        self.replication
-            .gc()
-            .stale_holders(chunk)
-            .chain(self.replicas().reverted_members(chunk, meta))
-            .collect()
+        let stale = self.replication.gc().stale_holders(chunk);
+        stale.chain(self.replicas().reverted_members(chunk, meta)).collect()
     }
 
     /// Returns the part of a loss that the file still has.
-    fn crash_loss(
-        &self,
-        ChunkSlot { ino, index }: ChunkSlot,
-        chunk: ChunkId,
-        loss: Loss,
-    ) -> Option<CrashLoss> {
+    fn crash_loss(&self, slot: ChunkSlot, chunk: ChunkId, loss: Loss) -> Option<CrashLoss> {
+        let ChunkSlot { ino, index } = slot;
         let size = self.state.ns.getattr(ino).ok()?.size;
         let start = index.0.saturating_mul(self.state.ns.chunk_size().bytes().into());
         let range = (start.saturating_add(loss.from.into()), start.saturating_add(loss.to.into()).min(size));
@@ -126,20 +118,7 @@ impl Core {
     /// Asks a server to read and verify the blocks of a replica.
     pub(crate) fn examine_chunk(&mut self, caller: Caller, request: ExamineChunk) -> Result<(), Status> {
         let ExamineChunk { chunk, server } = request;
-        let request = Examine { term: self.term(), chunk };
-        let pending_call = PendingCall::Examine { caller };
-        if self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
-            Ok(())
-        } else {
-            Err(Status::Disconnected)
-        }
-    }
-
-    pub(crate) fn examined(&mut self, caller: Caller, result: Result<Examined, Status>) {
-        match result {
-            Ok(examined) => self.reply(caller, &examined),
-            Err(status) => self.fail(caller, status),
-        }
+        self.call_for_operator(server, &Examine { term: self.term(), chunk }, PendingCall::Examine { caller })
     }
 
     /// Discards a damaged chunk's data at an operator's request.
@@ -168,13 +147,11 @@ impl Core {
                 log::warn!(chunk:%; "replacing unrecoverable blocks with zeros at an operator's request");
                 self.replication.zero_bad_blocks(chunk);
                 self.recover_anyway(chunk, &meta);
-                self.reply(caller, &Done {});
-                return Ok(());
+                return self.respond(caller, &Done {});
             }
             RepairWay::Zeros if meta.is_coded() => {
                 self.salvage(chunk, &meta)?;
-                self.reply(caller, &Done {});
-                return Ok(());
+                return self.respond(caller, &Done {});
             }
             RepairWay::Acknowledge => return Err(Status::Invalid),
             RepairWay::Zeros => self.empty_members(chunk, &meta, &faults)?,
@@ -229,10 +206,10 @@ impl Core {
     pub(crate) fn data_loss_accepted(
         &mut self,
         index: LogIndex,
-        give_up: &AcceptDataLoss,
+        loss: &AcceptDataLoss,
         answer: &CommandResult,
     ) {
-        let chunk = give_up.chunk;
+        let chunk = loss.chunk;
         self.replication.data_loss_applied(chunk);
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == CommandResult::Done) else {
             return;
@@ -242,7 +219,7 @@ impl Core {
             "discarded the chunk's unavailable replicas at an operator's request"
         );
         self.remove_chunk(chunk);
-        for server in &give_up.members {
+        for server in &loss.members {
             self.replication.gc_mut().not_stale(*server, chunk);
         }
         let (version, config) = (meta.version, meta.config);

@@ -10,7 +10,6 @@ use dfs_proto::status::Status;
 use dfs_proto::units::RESERVE_PARTS;
 
 use crate::core::Core;
-use crate::core::dispatch::continuations::Then;
 use crate::core::engine::labels::others_accept;
 use crate::core::engine::request::Caller;
 use crate::core::placement::{Candidate, FULL_PARTS};
@@ -31,27 +30,16 @@ impl Core {
             if refused.is_none() {
                 self.cluster.order_disk_drain(server, disk, drain);
             }
-            self.reply(caller, &OrderReport { refused, notes: Vec::new() });
-            return Ok(());
+            return self.respond(caller, &OrderReport { refused, notes: Vec::new() });
         }
         let refused = drain.then(|| self.why_not_drained(server, force)).flatten();
-        if refused.is_some() {
-            self.reply(caller, &OrderReport { refused, notes: Vec::new() });
-            return Ok(());
-        }
-        self.propose(None, Command::DrainServer { server, drain }, Then::Ordered(caller, Vec::new()))?;
-        Ok(())
+        self.log_order(caller, Command::DrainServer { server, drain }, refused.map_or(Ok(Vec::new()), Err))
     }
 
     /// Returns why the order for a disk is refused, and a remedy.
     fn why_disk_stays(&self, order: DrainServer, id: DiskId) -> Option<String> {
-        let server = order.server;
-        let Some(live) = self
-            .cluster
-            .servers()
-            .get(server)
-            .filter(|_| self.cluster.servers().is_up(server, self.now.mono))
-        else {
+        let (server, servers) = (order.server, self.cluster.servers());
+        let Some(live) = servers.get(server).filter(|_| servers.is_up(server, self.now.mono)) else {
             return Some("the server is down; start it first".to_owned());
         };
         let Some(disk) = live.disks.iter().find(|disk| disk.disk == id && disk.state.is_some()) else {
@@ -60,9 +48,8 @@ impl Core {
         if !order.drain || disk.is_leaving() {
             return None;
         }
-        let others = live
-            .usable_disks()
-            .filter(|other| other.disk != id && live.drains.get(&other.disk) != Some(&true));
+        let others =
+            live.usable_disks().filter(|it| it.disk != id && live.drains.get(&it.disk) != Some(&true));
         if others.clone().next().is_none() {
             return Some(
                 "the server has no other usable disk; add one first, or drain the whole server".to_owned(),

@@ -1,7 +1,7 @@
 //! Runs online consistency checks: of the state, one slice per request, and of the replicas on each server.
 //! They change nothing, influence no decision, and also work on hold.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use dfs_proto::admin::{FINDINGS_MAX, Finding, FindingKind, Fsck, FsckHeld, FsckPart, FsckServer};
 use dfs_proto::control::{Holdings, Look};
@@ -9,30 +9,17 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::engine::request::Caller;
-use crate::core::io::ConnId;
 use crate::core::replication::fragments::PieceFault;
 use crate::core::state::State;
 use crate::core::state::check::{Checker, Inventory, comparison_end};
+use crate::core::state::chunks::ChunkMeta;
 
 /// Entries checked per request. This blocks all other requests for about two milliseconds.
 const SLICE: usize = 4096;
 /// The most concurrent checks. Each keeps its own counters for every inode in memory.
 const CHECKS_MAX: usize = 4;
-
-/// Checks in progress, by connection. A check ends when its connection closes.
-#[derive(Debug, Default)]
-pub(crate) struct Checks {
-    table: BTreeMap<ConnId, Checker>,
-}
-
-impl Checks {
-    pub(crate) fn end_conn(&mut self, conn: ConnId) {
-        self.table.remove(&conn);
-    }
-}
 
 /// A pending request for a server's inventory.
 #[derive(Clone, Debug)]
@@ -46,7 +33,7 @@ pub(crate) struct InventoryCheck {
 
 impl Core {
     pub(crate) fn fsck(&mut self, caller: Caller, request: Fsck) -> Result<(), Status> {
-        let checks = &mut self.admin.checks.table;
+        let checks = &mut self.admin.checks;
         if request.begin {
             if checks.len() >= CHECKS_MAX && !checks.contains_key(&caller.conn) {
                 return Err(Status::Overloaded);
@@ -56,20 +43,13 @@ impl Core {
         let checker = checks.get_mut(&caller.conn).ok_or(Status::Invalid)?;
         let ended = checker.step(SLICE);
         let (mut found, more) = checker.take(FINDINGS_MAX);
-        let part = FsckPart {
-            index: checker.index(),
-            done: ended && !checker.has_findings(),
-            more,
-            looked: checker.looked(),
-            found: Vec::new(),
-        };
-        if part.done {
+        let (index, looked, done) = (checker.index(), checker.looked(), ended && !checker.has_findings());
+        if done {
             checks.remove(&caller.conn);
             found.extend(self.check_opens());
             found.extend(self.check_conflicts());
         }
-        self.reply(caller, &FsckPart { found, ..part });
-        Ok(())
+        self.respond(caller, &FsckPart { index, done, more, looked, found })
     }
 
     /// Lists the chunks whose replicas or fragments are known to contradict each other, or the log.
@@ -119,57 +99,42 @@ impl Core {
 
     pub(crate) fn fsck_server(&mut self, caller: Caller, request: FsckServer) -> Result<(), Status> {
         let FsckServer { server, from } = request;
-        if self.state.servers.get(server).is_none() {
-            return Err(Status::NotFound);
-        }
-        let term = self.term();
-        let inventory_check = InventoryCheck { caller, server, from, before: self.state.clone() };
-        let pending_call = PendingCall::Inventory(Box::new(inventory_check));
-        if self.call(server, &Look { term, from }, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
-            Ok(())
-        } else {
-            Err(Status::Disconnected)
-        }
+        self.state.servers.get(server).ok_or(Status::NotFound)?;
+        let check = InventoryCheck { caller, server, from, before: self.state.clone() };
+        self.call_for_operator(
+            server,
+            &Look { term: self.term(), from },
+            PendingCall::Inventory(Box::new(check)),
+        )
     }
 
     /// Returns a finding for each of these replicas that has blocks which no member can supply.
     fn unrecoverable(&self, held: &Inventory<'_>) -> Vec<Finding> {
         let blocks = self.cluster.servers().get(held.server).into_iter().flat_map(|live| &live.scrub.blocks);
         let chunks: BTreeSet<ChunkId> = blocks.map(|(chunk, _)| *chunk).collect();
-        let finding = |chunk: ChunkId| {
-            let meta =
-                self.state.chunks.get(chunk).filter(|meta| meta.layout.replicas().contains(held.server))?;
-            Some(Finding {
-                kind: FindingKind::Replica,
-                object: format!("chunk {chunk} on {}", held.server),
-                what: format!("has unrecoverable blocks; inode {}, index {}", meta.ino, meta.index.0),
-            })
+        let finding = |chunk: ChunkId, meta: &ChunkMeta, what: &str| Finding {
+            kind: FindingKind::Replica,
+            object: format!("chunk {chunk} on {}", held.server),
+            what: format!("{what}; inode {}, index {}", meta.ino, meta.index.0),
         };
-        let listed = held.replicas.iter().map(|replica| replica.chunk);
+        let corrupt_replica = |chunk: ChunkId| {
+            let meta = self.state.chunks.get(chunk)?;
+            let is_member = meta.layout.replicas().contains(held.server);
+            is_member.then(|| finding(chunk, &meta, "has unrecoverable blocks"))
+        };
         let corrupt_fragment = |id: ChunkId| {
             let (chunk, meta, _) = self.state.chunks.fragment(id)?;
-            matches!(self.replicas().piece_fault(id, held.server)?, PieceFault::Corrupt { .. }).then(|| {
-                Finding {
-                    kind: FindingKind::Replica,
-                    object: format!("chunk {chunk} on {}", held.server),
-                    what: format!(
-                        "its fragment {id} has corrupt blocks; inode {}, index {}",
-                        meta.ino, meta.index.0
-                    ),
-                }
-            })
+            matches!(self.replicas().piece_fault(id, held.server)?, PieceFault::Corrupt { .. })
+                .then(|| finding(chunk, &meta, &format!("its fragment {id} has corrupt blocks")))
         };
+        let listed = held.replicas.iter().map(|replica| replica.chunk);
         let fragments = listed.clone().filter_map(corrupt_fragment);
-        listed.filter(|chunk| chunks.contains(chunk)).filter_map(finding).chain(fragments).collect()
+        listed.filter(|chunk| chunks.contains(chunk)).filter_map(corrupt_replica).chain(fragments).collect()
     }
 
     /// Compares a server's inventory with the state, and replies with the findings.
-    pub(crate) fn check_inventory(
-        &mut self,
-        inventory_check: &InventoryCheck,
-        result: Result<Holdings, Status>,
-    ) {
-        let InventoryCheck { caller, server, from, before } = inventory_check;
+    pub(crate) fn check_inventory(&mut self, check: &InventoryCheck, result: Result<Holdings, Status>) {
+        let InventoryCheck { caller, server, from, before } = check;
         let Holdings { mut replicas, next } = match result {
             Ok(holdings) => holdings,
             Err(status) => return self.fail(*caller, status),

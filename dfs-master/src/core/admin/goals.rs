@@ -24,10 +24,8 @@ impl Core {
     /// Joins the notes on the consequences of an accepted request.
     fn note_on(&self, request: &SetStorage) -> Option<String> {
         let on_hosts = request.goal.and_then(|goal| self.note_on_hosts(goal));
-        on_hosts
-            .into_iter()
-            .chain(self.notes_on_settings(request))
-            .reduce(|all, next| format!("{all}. {next}"))
+        let notes = on_hosts.into_iter().chain(self.notes_on_settings(request));
+        notes.reduce(|all, next| format!("{all}. {next}"))
     }
 
     pub(crate) fn set_goal(&mut self, caller: Caller, request: SetStorage) -> Result<(), Status> {
@@ -42,8 +40,7 @@ impl Core {
             Some("only files and directories have goals".to_owned())
         };
         if refused.is_some() {
-            self.reply(caller, &GoalSet { refused, ..GoalSet::default() });
-            return Ok(());
+            return self.respond(caller, &GoalSet { refused, ..GoalSet::default() });
         }
         let Part { inos, inner, next } = match below {
             None => Part { inos: vec![ino], inner: Vec::new(), next: None },
@@ -62,16 +59,14 @@ impl Core {
         };
         let inos = [dirs, files].concat();
         if inos.is_empty() {
-            let after = self.after_durable(self.state.applied);
-            self.reply_at(caller, &set, self.state.applied, after);
+            self.reply_when_durable(caller, &set);
             return Ok(());
         }
         let command = match (goal, request.changes) {
             (Some(goal), changes) if changes.is_empty() => Command::SetGoal(ops::SetGoal { inos, goal }),
             (goal, changes) => Command::Storage(StorageCommand::Set { inos, goal, changes }),
         };
-        self.propose(None, command, Then::Goal(caller, Box::new(set)))?;
-        Ok(())
+        self.propose(None, command, Then::Goal(caller, Box::new(set))).map(drop)
     }
 
     /// Returns the next batch of a directory's entries after `cookie` that can have a goal.
@@ -119,11 +114,6 @@ impl Core {
             "the {servers} available servers are on {hosts} hosts, so some of the {goal} replicas \
              will share a host"
         ))
-    }
-
-    pub(crate) fn reply_goal(&mut self, caller: Caller, set: &GoalSet) {
-        let after = self.after_durable(self.state.applied);
-        self.reply_at(caller, set, self.state.applied, after);
     }
 
     pub(crate) fn show_goal(&self, request: ShowGoal) -> Result<GoalReport, Status> {

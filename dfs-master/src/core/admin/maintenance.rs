@@ -1,11 +1,9 @@
 //! Validates and logs an order to begin or end a server's maintenance.
 
-use dfs_proto::admin::{MaintainServer, OrderReport, ServerStake};
-use dfs_proto::ids::ServerNum;
+use dfs_proto::admin::{MaintainServer, ServerStake};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::dispatch::continuations::Then;
 use crate::core::engine::labels::{chunks, others_accept};
 use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
@@ -19,25 +17,14 @@ pub(super) const STILL_COUNTING: &str =
 impl Core {
     /// Begins or ends a server's maintenance.
     pub(crate) fn maintain_server(&mut self, caller: Caller, order: MaintainServer) -> Result<(), Status> {
-        let MaintainServer { server, for_ms, force } = order;
-        self.state.servers.get(server).ok_or(Status::NotFound)?;
-        match self.check_maintenance(server, for_ms, force) {
-            Ok(notes) => {
-                let command = Command::MaintainServer { server, for_ms };
-                self.propose(None, command, Then::Ordered(caller, notes))?;
-            }
-            Err(why) => self.reply(caller, &OrderReport { refused: Some(why), notes: Vec::new() }),
-        }
-        Ok(())
+        self.state.servers.get(order.server).ok_or(Status::NotFound)?;
+        let command = Command::MaintainServer { server: order.server, for_ms: order.for_ms };
+        self.log_order(caller, command, self.check_maintenance(order))
     }
 
     /// Returns notes on the order's consequences for chunks, or why it is refused.
-    fn check_maintenance(
-        &self,
-        server: ServerNum,
-        for_ms: Option<u64>,
-        force: bool,
-    ) -> Result<Vec<String>, String> {
+    fn check_maintenance(&self, order: MaintainServer) -> Result<Vec<String>, String> {
+        let MaintainServer { server, for_ms, force } = order;
         let Some(for_ms) = for_ms else {
             // Replacing all disks ends the maintenance before the operator does.
             return if self.state.is_in_maintenance(server) || self.is_replacement(server) {
@@ -65,9 +52,7 @@ impl Core {
                 others_accept(others)
             ));
         }
-        let Some(impact) = self.current_stake(server) else {
-            return Err(STILL_COUNTING.to_owned());
-        };
+        let impact = self.current_stake(server).ok_or(STILL_COUNTING)?;
         if impact.sole > 0 {
             return Err(format!(
                 "it holds the only available replica of {}; wait for repair, run `dfs server drain` \

@@ -1,11 +1,10 @@
 //! Validates and logs an order to remove a server.
 
-use dfs_proto::admin::{OrderReport, RemoveServer};
+use dfs_proto::admin::RemoveServer;
 use dfs_proto::status::Status;
 
 use super::maintenance::STILL_COUNTING;
 use crate::core::Core;
-use crate::core::dispatch::continuations::Then;
 use crate::core::engine::labels::chunks;
 use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
@@ -21,28 +20,25 @@ impl Core {
         let sole = self.current_stake(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
         let is_up = self.cluster.servers().is_up(server, self.now.mono);
         let versions = self.state.unresolved_versions_on(server);
-        let why = match sole {
+        let checked = match sole {
             _ if is_up && self.replicas().is_removable(server) => {
-                "it is running; stop it, then remove it".to_owned()
+                Err("it is running; stop it, then remove it".to_owned())
             }
             _ if is_up => {
-                format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
+                Err(format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it"))
             }
-            None if !request.force => STILL_COUNTING.to_owned(),
-            Some(sole @ 1..) if !request.force && self.state.chunks.replicas_on(server) > 0 => format!(
+            _ if request.force => Ok(Vec::new()),
+            None => Err(STILL_COUNTING.to_owned()),
+            Some(sole @ 1..) if self.state.chunks.replicas_on(server) > 0 => Err(format!(
                 "no other server has an available replica of {}; start it again, or see `dfs damaged` and use --force",
                 chunks(sole)
-            ),
-            _ if versions > 0 && !request.force => format!(
+            )),
+            _ if versions > 0 => Err(format!(
                 "it keeps its version of {} with an unresolved conflict; start it again and see `dfs conflict list`, or use --force",
                 chunks(versions)
-            ),
-            _ => {
-                let command = Command::RemoveServer { server, removed: true };
-                return self.propose(None, command, Then::Ordered(caller, Vec::new())).map(drop);
-            }
+            )),
+            _ => Ok(Vec::new()),
         };
-        self.reply(caller, &OrderReport { refused: Some(why), notes: Vec::new() });
-        Ok(())
+        self.log_order(caller, Command::RemoveServer { server, removed: true }, checked)
     }
 }

@@ -1,12 +1,10 @@
 //! Read-only reports on the cluster, its servers, sessions and files.
 
 use dfs_proto::admin::{
-    ChunkReport, ClusterReport, FileReport, ReplicaReport, ServerReport, ServerReports, ServerStake,
-    SessionReport, SessionReports, Traffic,
+    ChunkReport, ClusterReport, FileInfo, FileReport, ReplicaReport, ServerReport, ServerReports,
+    ServerStake, SessionReport, SessionReports, Traffic,
 };
-use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
-use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
 use crate::core::replication::context;
@@ -26,6 +24,7 @@ impl Core {
         let waiting = known.iter().filter(|server| self.is_waiting(server.num)).count();
         let offline = offline.filter(|server| !self.is_waiting(server.num));
         let replicas_away = offline.map(|server| self.state.chunks.replicas_on(server.num)).sum();
+        let mirrors = known.iter().filter(|server| self.state.servers.is_log_mirror(server.num));
         ClusterReport {
             cluster: self.config.cluster,
             generation: self.generation(),
@@ -39,7 +38,7 @@ impl Core {
             goal: u8::try_from(self.state.goal()).unwrap_or(u8::MAX),
             hold: self.engine.hold().why().map(str::to_owned),
             inodes: self.state.ns.counts().inodes,
-            sessions: count(self.state.sessions.len()),
+            sessions: self.state.sessions.len() as u64,
             servers_up: u32::try_from(self.cluster.servers().up(self.now.mono)).unwrap_or(u32::MAX),
             servers_known: u32::try_from(known.len()).unwrap_or(u32::MAX),
             total_bytes,
@@ -57,11 +56,7 @@ impl Core {
             blocks_hopeless,
             replicas_failed: self.replication.failures().unrepaired(),
             replicas_failed_total: self.replication.failures().total(),
-            copies: known
-                .into_iter()
-                .filter(|server| self.state.servers.is_log_mirror(server.num))
-                .map(|server| self.log_copy(server))
-                .collect(),
+            copies: mirrors.map(|server| self.log_copy(server)).collect(),
             maintained: self.maintained_servers(),
             moving: self.balancing.rebalance().moving(),
             goals_own: self.state.ns.goals.len(),
@@ -76,7 +71,7 @@ impl Core {
             master_resources: self.master_resources(),
             storage: self.storage_report(),
             mirrors: self.mirror_reports(),
-            disks_slow: count(self.cluster.disks_up(self.now.mono).filter(|disk| disk.slow).count()),
+            disks_slow: self.cluster.disks_up(self.now.mono).filter(|disk| disk.slow).count() as u64,
             repair: self.repair_progress(),
             disks: self.disk_summary(),
         }
@@ -87,6 +82,8 @@ impl Core {
         let report = |server: &Server| {
             let live = self.cluster.servers().get(server.num);
             let load = live.map(|live| live.load).unwrap_or_default();
+            let is_leaving =
+                server.draining || live.is_some_and(|it| it.disks.iter().any(|disk| disk.is_leaving()));
             ServerReport {
                 addr: address(server),
                 name: server.info.name.clone(),
@@ -107,13 +104,7 @@ impl Core {
                 removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
                 stake: self.cluster.census().impact(server.num).map(|stake| ServerStake {
-                    conflicts: if server.draining
-                        || live.is_some_and(|live| live.disks.iter().any(|disk| disk.is_leaving()))
-                    {
-                        self.state.unresolved_versions_on(server.num)
-                    } else {
-                        0
-                    },
+                    conflicts: if is_leaving { self.state.unresolved_versions_on(server.num) } else { 0 },
                     ..stake
                 }),
                 removable: self.replicas().is_removable(server.num),
@@ -149,7 +140,7 @@ impl Core {
         SessionReports { sessions: sessions.collect(), lease_ms: self.config.session_lease_ms }
     }
 
-    pub(crate) fn file_report(&self, ino: Ino, from: ChunkIndex) -> Result<FileReport, Status> {
+    pub(crate) fn file_report(&self, FileInfo { ino, from }: FileInfo) -> Result<FileReport, Status> {
         let ns = &self.state.ns;
         let attr = ns.getattr(ino)?;
         let chunks = ns.chunks(ino, from, u64::MAX).unwrap_or_default();
@@ -176,17 +167,7 @@ impl Core {
         });
         let path = serde_bytes::ByteBuf::from(ns.path_of(ino).unwrap_or_default());
         let goal = u8::try_from(self.state.goal_at(ino)).unwrap_or(u8::MAX);
-        Ok(FileReport {
-            attr,
-            path,
-            goal,
-            chunks: chunks.collect(),
-            more,
-            settings: self.state.settings_at(ino).clone(),
-        })
+        let settings = self.state.settings_at(ino).clone();
+        Ok(FileReport { attr, path, goal, chunks: chunks.collect(), more, settings })
     }
-}
-
-fn count(n: usize) -> u64 {
-    u64::try_from(n).unwrap_or(u64::MAX)
 }

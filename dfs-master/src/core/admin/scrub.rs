@@ -4,8 +4,6 @@
 //! An order is repeated if the server was offline or its reply was lost. A duplicate order restarts the pass,
 //! which costs only reads.
 
-use std::collections::BTreeMap;
-
 use dfs_proto::admin::{ScrubReports, ScrubStarted, ServerScrub};
 use dfs_proto::control::StartScrub;
 use dfs_proto::ids::ServerNum;
@@ -15,15 +13,10 @@ use dfs_proto::status::Status;
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
-
-/// Scrub orders that their servers have not acknowledged yet. They are not logged.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ScrubOrders {
-    pending: BTreeMap<ServerNum, Order>,
-}
+use crate::core::engine::request::Caller;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Order {
+pub(super) enum Order {
     Unsent,
     Sent,
 }
@@ -40,22 +33,22 @@ impl Core {
         ScrubReports { servers: self.listed_servers().map(report).collect(), comparison }
     }
 
-    /// Orders one server or all to scrub. Returns those that are reachable now; the others get the order when they
+    /// Orders one server or all to scrub. Replies with those that are reachable now; the others get the order when they
     /// reconnect.
-    pub(crate) fn scrub_now(&mut self, server: Option<ServerNum>) -> Result<ScrubStarted, Status> {
-        if let Some(server) = server
-            && self.state.servers.get(server).is_none()
-        {
-            return Err(Status::NotFound);
-        }
+    pub(crate) fn scrub_now(&mut self, caller: Caller, server: Option<ServerNum>) -> Result<(), Status> {
         let wanted: Vec<ServerNum> = match server {
+            Some(server) if self.state.servers.get(server).is_none() => return Err(Status::NotFound),
             Some(server) => vec![server],
             None => self.listed_servers().map(|server| server.num).collect(),
         };
         self.force_comparison(server);
-        self.admin.scrubs.pending.extend(wanted.iter().map(|server| (*server, Order::Unsent)));
+        self.admin.scrubs.extend(wanted.iter().map(|server| (*server, Order::Unsent)));
         let servers: Vec<ServerNum> = wanted.into_iter().filter(|server| self.order_scrub(*server)).collect();
-        if servers.is_empty() { Err(Status::NoServers) } else { Ok(ScrubStarted { servers }) }
+        if servers.is_empty() {
+            Err(Status::NoServers)
+        } else {
+            self.respond(caller, &ScrubStarted { servers })
+        }
     }
 
     fn order_scrub(&mut self, server: ServerNum) -> bool {
@@ -63,28 +56,26 @@ impl Core {
         let pending_call = PendingCall::StartScrub { server };
         let sent = self.call(server, &request, pending_call, CALL_DEADLINE_MS, self.state.applied);
         if sent {
-            self.admin.scrubs.pending.insert(server, Order::Sent);
+            self.admin.scrubs.insert(server, Order::Sent);
         }
         sent
     }
 
     pub(crate) fn scrub_ordered(&mut self, server: ServerNum, result: Result<Done, Status>) {
         match result {
-            Ok(Done {}) => drop(self.admin.scrubs.pending.remove(&server)),
+            Ok(Done {}) => drop(self.admin.scrubs.remove(&server)),
             Err(status) => {
                 log::info!("cannot start a scrub on {server}: {status}; retrying");
-                self.admin.scrubs.pending.insert(server, Order::Unsent);
+                self.admin.scrubs.insert(server, Order::Unsent);
             }
         }
     }
 
     pub(crate) fn scrub_tick(&mut self) {
-        let pending = self.admin.scrubs.pending.iter();
-        let again: Vec<ServerNum> =
-            pending.filter(|(_, order)| **order == Order::Unsent).map(|(server, _)| *server).collect();
-        for server in again {
+        let unsent = self.admin.scrubs.iter().filter(|(_, order)| **order == Order::Unsent);
+        for server in Vec::from_iter(unsent.map(|(server, _)| *server)) {
             if self.state.servers.get(server).is_none() {
-                self.admin.scrubs.pending.remove(&server);
+                self.admin.scrubs.remove(&server);
             } else {
                 self.order_scrub(server);
             }
@@ -93,11 +84,8 @@ impl Core {
 
     /// Returns the numbers of damaged and of unrecoverable blocks, summed over the listed servers.
     pub(super) fn damaged_blocks(&self) -> (u64, u64) {
-        let listed = self
-            .cluster
-            .servers()
-            .iter()
-            .filter(|(server, _)| !self.cluster.is_unlisted(&self.state, *server, self.now.mono));
+        let is_listed = |server| !self.cluster.is_unlisted(&self.state, server, self.now.mono);
+        let listed = self.cluster.servers().iter().filter(|(server, _)| is_listed(*server));
         let each = listed.map(|(_, live)| (live.scrub.damaged, live.scrub.hopeless));
         each.fold((0, 0), |(damaged, hopeless), (more, lost)| (damaged + more, hopeless + lost))
     }

@@ -84,13 +84,12 @@ impl AbandonedWrites {
 /// Whether an abandoned write can still reach a file that is being opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WriteDoubt {
+    /// No write can reach it.
     None,
     /// Its chunks were open under an earlier leader, and the open is for reading. It does not wait.
     Presumed,
     /// Its chunks must be finalized first. `may_wait` is false once opens have waited for [`WAIT_MS`].
-    Blocking {
-        may_wait: bool,
-    },
+    Blocking { may_wait: bool },
 }
 
 impl Core {
@@ -208,10 +207,9 @@ impl Core {
             return WriteDoubt::None;
         }
         if self.cluster.census().passes() == 0 {
-            self.state
-                .open_chunks_of(ino)
-                .into_iter()
-                .for_each(|chunk| self.presume_write_in_doubt(ino, chunk));
+            for chunk in self.state.open_chunks_of(ino) {
+                self.presume_write_in_doubt(ino, chunk);
+            }
         }
         if planted!(CacheUnsettled) || !self.coherence.abandoned.inodes.contains_key(&ino) {
             return WriteDoubt::None;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::GrantKind;
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
@@ -51,11 +50,7 @@ impl Core {
     fn start_tracking(&mut self, session: SessionId) {
         let (grants, locks) = (&self.coherence.grants, &self.coherence.locks);
         let mut inos = grants.inodes_of(session);
-        inos.retain(|ino| {
-            grants.is_open(*ino, session, true)
-                || grants.held(*ino, session).kind == GrantKind::Write
-                || locks.has_any(*ino, session)
-        });
+        inos.retain(|ino| grants.may_write(*ino, session) || locks.has_any(*ino, session));
         if self.propose_own(Command::Group(GroupCommand::TrackClaims { session, inos }))
             && let Some(live) = self.coherence.sessions.get_mut(session)
         {

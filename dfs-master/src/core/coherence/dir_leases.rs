@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::meta::{DIR_LEASES_MAX, LEASED_FILE_MAX, Renewal};
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
@@ -52,7 +52,8 @@ pub(crate) struct DirLeases {
     /// Each lease with its key in [`Holder::dirs`].
     leases: BTreeMap<(Ino, SessionId), u64>,
     lingering: BTreeMap<(Ino, SessionId), Lingering>,
-    withheld: BTreeMap<Ino, Micros>,
+    /// The time until which each directory gets no lease.
+    pub(super) withheld: BTreeMap<Ino, Micros>,
     last_key: u64,
 }
 
@@ -103,11 +104,6 @@ impl DirLeases {
         self.lingering.contains_key(&(dir, session))
     }
 
-    /// Withholds the directory's leases until this time, and no longer.
-    pub(super) fn withhold(&mut self, dir: Ino, until: Micros) {
-        self.withheld.insert(dir, until);
-    }
-
     /// Counts a callback that ends leases.
     pub(super) fn count_end(&mut self, session: SessionId) {
         self.holders.entry(session).or_default().ends += 1;
@@ -148,7 +144,8 @@ impl Core {
         dirs.insert(leases.last_key, dir);
         if let Some(oldest) = dirs.values().next().copied().filter(|_| dirs.len() > DIR_LEASES_MAX) {
             self.end_dir_lease(oldest, session);
-            self.call_session_back(session, Invalidation::ended(oldest), None);
+            let ended = Invalidation { ended: vec![oldest], ..Invalidation::default() };
+            self.call_session_back(session, ended, None);
         }
     }
 
@@ -283,10 +280,9 @@ impl Core {
         }
     }
 
-    /// Ends all leases that cover a file whose block count has changed. No reply waits, because block counts are estimates.
-    pub(crate) fn block_count_changed(&mut self, ino: Ino) {
-        for (session, callback) in self.break_dir_leases(&Invalidation::of(vec![ino], Vec::new()), None) {
-            self.call_session_back(session, callback, None);
-        }
+    /// Ends all leases that cover the files of chunks whose block count changes. No reply waits, because block counts are estimates.
+    pub(crate) fn block_counts_changed(&mut self, chunks: impl Iterator<Item = ChunkId>) {
+        let files: Vec<Ino> = chunks.filter_map(|chunk| Some(self.state.chunks.get(chunk)?.ino)).collect();
+        files.into_iter().for_each(|ino| self.revoke_dir_leases_for_writer(ino, None));
     }
 }

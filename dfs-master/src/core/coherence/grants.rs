@@ -46,12 +46,8 @@ struct OpenFile {
 }
 
 impl OpenFile {
-    fn new(
-        session: SessionId,
-        handle: Handle,
-        Access { read, write }: Access,
-        following: Following,
-    ) -> OpenFile {
+    fn new(session: SessionId, handle: Handle, access: Access, following: Following) -> OpenFile {
+        let Access { read, write } = access;
         let (executes, appends) = (handle.executes(), handle.appends() && write && !read);
         OpenFile { session, read, write, executes, appends, refresh: None, following, keeps_mtime: false }
     }
@@ -116,6 +112,14 @@ impl Inode {
         self.opens().any(|open| open.session != session && counts(open) && !open.appends)
     }
 
+    /// Returns whether another session's handles forbid this grant. With `writing`, only opens for writing forbid a Write grant.
+    fn forbids(&self, kind: GrantKind, session: SessionId, writing: bool) -> bool {
+        match kind {
+            GrantKind::Write => self.excludes_buffering(session, writing),
+            GrantKind::Read | GrantKind::None => self.opened_by_others(session, true),
+        }
+    }
+
     /// Returns the holders of a Write grant, and the sessions with a handle through which a mapping can be written.
     fn caching_writers(&self) -> impl Iterator<Item = SessionId> + '_ {
         let granted = self.held.iter().filter(|held| held.grant.kind == GrantKind::Write);
@@ -168,11 +172,11 @@ pub(crate) struct RecallOf {
 }
 
 /// The open handles, grants and waiters of all inodes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Grants {
     inodes: BTreeMap<Ino, Inode>,
     /// The inodes that each session has open or holds a grant on.
-    by_session: BTreeMap<(SessionId, Ino), ()>,
+    by_session: BTreeSet<(SessionId, Ino)>,
     /// The number of open handles of each session that has any.
     handles: BTreeMap<SessionId, u64>,
     /// When each waiter was last refused.
@@ -186,20 +190,18 @@ impl Grants {
     /// Returns an empty table whose grant ids begin at `first`.
     #[must_use]
     pub(crate) fn new(first: u64) -> Grants {
-        Grants {
-            inodes: BTreeMap::new(),
-            by_session: BTreeMap::new(),
-            handles: BTreeMap::new(),
-            waiters: BTreeMap::new(),
-            dropped: Vec::new(),
-            next: first.max(1),
-        }
+        Grants { next: first.max(1), ..Grants::default() }
     }
 
     /// Returns whether the session has the inode open. With `write`, only opens for writing count.
     #[must_use]
     pub(crate) fn is_open(&self, ino: Ino, session: SessionId, write: bool) -> bool {
         self.opens_of(ino).any(|open| open.session == session && (open.write || !write))
+    }
+
+    /// Returns whether the session has the inode open for writing, or holds its Write grant.
+    pub(crate) fn may_write(&self, ino: Ino, session: SessionId) -> bool {
+        self.is_open(ino, session, true) || self.has_write_grant(ino, session)
     }
 
     /// Returns whether the session has a handle of the inode that is not write-only.
@@ -215,21 +217,17 @@ impl Grants {
     }
 
     fn open_file(&self, ino: Ino, session: SessionId, handle: Handle) -> Option<OpenFile> {
-        let mut groups = self.inodes.get(&ino)?.groups.iter();
-        groups
-            .find(|(open, handles)| open.session == session && handles.contains(&handle))
-            .map(|(open, _)| *open)
+        let groups = &self.inodes.get(&ino)?.groups;
+        let (open, _) = groups.iter().find(|(open, all)| open.session == session && all.contains(&handle))?;
+        Some(*open)
     }
 
     /// Returns the sessions that have the inode open or hold a grant on it.
     #[must_use]
     pub(crate) fn sessions_of(&self, ino: Ino) -> BTreeSet<SessionId> {
-        let inode = self.inodes.get(&ino).into_iter();
-        inode
-            .flat_map(|inode| {
-                let open = inode.opens().map(|open| open.session);
-                open.chain(inode.held.iter().map(|held| held.session))
-            })
+        self.opens_of(ino)
+            .map(|open| open.session)
+            .chain(self.grants_on(ino).map(|held| held.session))
             .collect()
     }
 
@@ -294,14 +292,13 @@ impl Grants {
     /// Returns whether any session has the inode open or waits for its grants.
     #[must_use]
     pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
-        self.inodes.get(&ino).is_some_and(|inode| !inode.groups.is_empty())
-            || self.waiters_for(ino).next().is_some()
+        self.opens_of(ino).next().is_some() || self.waiters_for(ino).next().is_some()
     }
 
     /// Returns whether any session has the inode open for writing.
     #[must_use]
     pub(crate) fn is_written(&self, ino: Ino) -> bool {
-        self.inodes.get(&ino).is_some_and(|inode| inode.opens().any(|open| open.write))
+        self.opens_of(ino).any(|open| open.write)
     }
 
     #[must_use]
@@ -317,7 +314,7 @@ impl Grants {
 
     /// Returns whether the session has the inode open or holds a grant on it.
     pub(super) fn uses(&self, ino: Ino, session: SessionId) -> bool {
-        self.by_session.contains_key(&(session, ino))
+        self.by_session.contains(&(session, ino))
     }
 
     /// Returns the inodes that sessions have stopped using since the last call.
@@ -338,21 +335,31 @@ impl Grants {
         self.held(ino, session).kind == GrantKind::Write
     }
 
-    pub(super) fn has_other_write_grant(&self, ino: Ino, session: SessionId) -> bool {
-        let held = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.held);
-        held.iter().any(|held| held.session != session && held.grant.kind == GrantKind::Write)
+    pub(crate) fn has_other_write_grant(&self, ino: Ino, session: SessionId) -> bool {
+        self.other_write_grant(ino, session).is_some()
+    }
+
+    fn other_write_grant(&self, ino: Ino, session: SessionId) -> Option<&Held> {
+        self.grants_on(ino).find(|held| held.session != session && held.grant.kind == GrantKind::Write)
     }
 
     /// Returns the other session, if any, that has the inode open under a Write grant and may buffer writes.
     #[must_use]
     pub(crate) fn buffering_writer(&self, ino: Ino, session: SessionId) -> Option<SessionId> {
-        let mut held = self.inodes.get(&ino)?.held.iter().filter(|held| held.session != session);
-        let writer = held.find(|held| held.grant.kind == GrantKind::Write)?.session;
+        let writer = self.other_write_grant(ino, session)?.session;
         self.is_open(ino, writer, true).then_some(writer)
     }
 
     fn opens_of(&self, ino: Ino) -> impl Iterator<Item = &OpenFile> {
         self.inodes.get(&ino).into_iter().flat_map(Inode::opens)
+    }
+
+    fn grants_on(&self, ino: Ino) -> impl Iterator<Item = &Held> {
+        self.inodes.get(&ino).into_iter().flat_map(|inode| &inode.held)
+    }
+
+    fn held_by(&self, ino: Ino, session: SessionId) -> Option<Held> {
+        self.inodes.get(&ino)?.held_by(session)
     }
 
     /// Changes the state of all of the session's handles of the inode.
@@ -393,7 +400,7 @@ impl Grants {
     /// Returns the session's grant on the inode, or [`NO_GRANT`].
     #[must_use]
     pub(crate) fn held(&self, ino: Ino, session: SessionId) -> Grant {
-        self.inodes.get(&ino).and_then(|inode| inode.held_by(session)).map_or(NO_GRANT, |held| held.grant)
+        self.held_by(ino, session).map_or(NO_GRANT, |held| held.grant)
     }
 
     /// Returns the grants that conflict with an open. `write` means an open for writing or a truncation. The session's
@@ -405,18 +412,10 @@ impl Grants {
     pub(super) fn conflicts(&self, ino: Ino, session: SessionId, write: bool) -> Vec<RecallOf> {
         let Some(inode) = self.inodes.get(&ino) else { return Vec::new() };
         let write = inode.writes(session, write);
-        let conflicts = |held: &&Held| {
-            let buffers = held.grant.kind == GrantKind::Write;
-            if held.session == session {
-                write
-                    && if buffers {
-                        inode.excludes_buffering(session, true)
-                    } else {
-                        inode.opened_by_others(session, false)
-                    }
-            } else {
-                write || buffers
-            }
+        let conflicts = |held: &&Held| match (held.session == session, held.grant.kind == GrantKind::Write) {
+            (true, true) => write && inode.excludes_buffering(session, true),
+            (true, false) => write && inode.opened_by_others(session, false),
+            (false, buffers) => write || buffers,
         };
         let recall = |held: &Held| RecallOf { session: held.session, ino, grant: held.grant.id };
         inode.held.iter().filter(conflicts).map(recall).collect()
@@ -437,9 +436,8 @@ impl Grants {
         let write = access.write;
         assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
         self.stop_following(ino, session);
-        let held = self
-            .note_open(ino, handle, OpenFile::new(session, handle, access, Following::No))
-            .held_by(session);
+        let open = OpenFile::new(session, handle, access, Following::No);
+        let held = self.note_open(ino, handle, open).held_by(session);
         let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
         match held {
             // The grant is being recalled. Replacing it would let its holder starve other sessions.
@@ -452,7 +450,7 @@ impl Grants {
     /// Adds a handle, or replaces its state.
     fn note_open(&mut self, ino: Ino, handle: Handle, open: OpenFile) -> &mut Inode {
         self.close(ino, open.session, handle..=handle, |_| true);
-        self.by_session.insert((open.session, ino), ());
+        self.by_session.insert((open.session, ino));
         *self.handles.entry(open.session).or_default() += 1;
         let inode = self.inodes.entry(ino).or_default();
         inode.add(open, BTreeSet::from([handle]));
@@ -500,12 +498,7 @@ impl Grants {
             assert!(kind.max(other.kind) == GrantKind::Read, "{grant:?} on {ino} beside {other:?}");
             assert!(grant.id > other.id, "{grant:?} on {ino} is numbered before {other:?}");
         }
-        let is_written = if kind == GrantKind::Write {
-            inode.excludes_buffering(session, true)
-        } else {
-            inode.opened_by_others(session, true)
-        };
-        assert!(!is_written, "{grant:?} on {ino} beside another session's writer");
+        assert!(!inode.forbids(kind, session, true), "{grant:?} on {ino} beside another session's writer");
         self.next += 1;
         inode.held.push(Held { session, grant, recalled: None, sent_with: None });
         grant
@@ -516,21 +509,13 @@ impl Grants {
     pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim, is_logged: bool) -> Grant {
         let OpenClaim { ino, handle, write, write_only, follows, grant: kind } = claim;
         let following = if follows && !write { Following::Yes } else { Following::No };
-        self.note_open(
-            ino,
-            handle,
-            OpenFile::new(session, handle, Access { read: !write_only, write }, following),
-        );
+        let access = Access { read: !write_only, write };
+        self.note_open(ino, handle, OpenFile::new(session, handle, access, following));
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
-        let inode = self.inodes.entry(ino).or_default();
-        let open = if wanted == GrantKind::Write {
-            inode.excludes_buffering(session, is_logged)
-        } else {
-            inode.opened_by_others(session, true)
-        };
-        if wanted == GrantKind::None || clash || open {
+        let is_forbidden = self.inodes.entry(ino).or_default().forbids(wanted, session, is_logged);
+        if wanted == GrantKind::None || clash || is_forbidden {
             return self.issue(ino, session, GrantKind::None);
         }
         let held = self.held(ino, session);
@@ -548,7 +533,7 @@ impl Grants {
         let claims: BTreeSet<(Ino, Handle)> = opens.iter().map(|claim| (claim.ino, claim.handle)).collect();
         let inos = self.by_session.range((session, keys.start.0)..=(session, keys.end.0));
         let mut written = Vec::new();
-        for ino in inos.map(|((_, ino), ())| *ino).collect::<Vec<_>>() {
+        for ino in inos.map(|(_, ino)| *ino).collect::<Vec<_>>() {
             written.extend(self.is_open(ino, session, true).then_some(ino));
             let first = if ino == keys.start.0 { keys.start.1 } else { Handle(0) };
             let last = if ino == keys.end.0 { keys.end.1 } else { Handle(u64::MAX) };
@@ -574,7 +559,7 @@ impl Grants {
     #[must_use]
     pub(super) fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
-        self.by_session.range(range).map(|((_, ino), ())| *ino).collect()
+        self.by_session.range(range).map(|(_, ino)| *ino).collect()
     }
 
     /// Closes a handle; the grant stays.
@@ -631,10 +616,9 @@ impl Grants {
     }
 
     /// Returns the holder and the kind of each grant on the inode.
-    #[must_use]
-    pub(crate) fn kinds(&self, ino: Ino) -> Vec<(SessionId, GrantKind)> {
-        let held = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.held);
-        held.iter().map(|held| (held.session, held.grant.kind)).collect()
+    #[cfg(test)]
+    fn kinds(&self, ino: Ino) -> Vec<(SessionId, GrantKind)> {
+        self.grants_on(ino).map(|held| (held.session, held.grant.kind)).collect()
     }
 }
 

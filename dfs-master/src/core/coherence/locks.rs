@@ -35,16 +35,7 @@ struct Owner {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Waiting {
     number: u64,
-    owner: Owner,
-    pid: u32,
-    range: Range,
-    kind: LockKind,
-}
-
-impl Waiting {
-    fn wanted(&self) -> Locked<Owner> {
-        Locked { owner: self.owner, pid: self.pid, range: self.range, kind: self.kind }
-    }
+    wanted: Locked<Owner>,
 }
 
 /// Returns the lock that F_GETLK asks about.
@@ -98,14 +89,14 @@ impl FileLocks {
             self.change(ino, session, granted, |inode| inode.held.unlock(owner, range));
             return Ok(LockSet { held: true });
         };
-        if self.blockers(ino, Locked { owner, pid, range, kind }).next().is_some() {
-            let Some(number) = wait else { return Err(Status::Locked) };
-            let new = Waiting { number, owner, pid, range, kind };
+        let wanted = Locked { owner, pid, range, kind };
+        if self.blockers(ino, wanted).next().is_some() {
+            let new = Waiting { number: wait.ok_or(Status::Locked)?, wanted };
             if self.inodes.get(&ino).is_some_and(|inode| inode.waiting.contains(&new)) {
                 return Ok(LockSet { held: false });
             }
             // As on Linux, flock has no deadlock detection.
-            if LockClass::of(pid) != LockClass::Flock && self.would_deadlock(ino, &new) {
+            if LockClass::of(pid) != LockClass::Flock && self.would_deadlock(ino, wanted) {
                 return Err(Status::Deadlock);
             }
             self.check_lock_limit(session)?;
@@ -123,7 +114,7 @@ impl FileLocks {
         self.change(ino, session, granted, |inode| {
             let weaker = kind == LockKind::Read && inode.held.has_any(owner, range);
             inode.held.lock(owner, pid, range, kind);
-            inode.waiting.retain(|waiting| waiting.owner.session != session || Some(waiting.number) != wait);
+            inode.waiting.retain(|it| it.wanted.owner.session != session || Some(it.number) != wait);
             weaker
         });
         if range == wal_index::WRITER {
@@ -133,25 +124,21 @@ impl FileLocks {
     }
 
     /// Serves [`CancelLock`].
-    fn cancel(&mut self, session: SessionId, lock_request: &CancelLock) -> LockSet {
-        let owner = Owner { session, owner: lock_request.owner };
+    fn cancel(&mut self, session: SessionId, request: &CancelLock) -> LockSet {
+        let owner = Owner { session, owner: request.owner };
         let mut held = false;
-        self.change(lock_request.ino, session, &mut Vec::new(), |inode| {
+        self.change(request.ino, session, &mut Vec::new(), |inode| {
             let before = inode.waiting.len();
-            inode
-                .waiting
-                .retain(|waiting| (waiting.owner.session, waiting.number) != (session, lock_request.wait));
-            held =
-                inode.waiting.len() == before && inode.held.has(owner, lock_request.range, lock_request.kind);
+            inode.waiting.retain(|it| (it.wanted.owner.session, it.number) != (session, request.wait));
+            held = inode.waiting.len() == before && inode.held.has(owner, request.range, request.kind);
             false
         });
         LockSet { held }
     }
 
-    fn test(&self, session: SessionId, lock_request: &TestLock) -> LockTested {
-        let first = self
-            .blockers(lock_request.ino, tested_lock(session, lock_request))
-            .min_by_key(|held| held.range.start);
+    fn test(&self, session: SessionId, request: &TestLock) -> LockTested {
+        let first =
+            self.blockers(request.ino, tested_lock(session, request)).min_by_key(|held| held.range.start);
         let to_reply = |held: &Locked<Owner>| LockHeld {
             range: held.range,
             kind: held.kind,
@@ -173,8 +160,7 @@ impl FileLocks {
         let had = self.inodes_of(session);
         for ino in &had {
             self.change(*ino, session, &mut Vec::new(), |inode| {
-                inode.waiting.retain(|waiting| waiting.owner.session != session);
-                inode.held.retain(|held| held.owner.session != session);
+                inode.drop_session(session);
                 false
             });
         }
@@ -201,10 +187,7 @@ impl FileLocks {
     /// Drops the session's locks and waiters on an inode that it has closed.
     pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, granted: &mut Vec<GrantedLock>) {
         if self.has_any(ino, session) {
-            self.change(ino, session, granted, |inode| {
-                inode.waiting.retain(|waiting| waiting.owner.session != session);
-                inode.held.retain(|held| held.owner.session != session)
-            });
+            self.change(ino, session, granted, |inode| inode.drop_session(session));
         }
     }
 
@@ -232,10 +215,8 @@ impl FileLocks {
     }
 
     fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
-        self.by_session
-            .range((session, Ino(0))..=(session, Ino(u64::MAX)))
-            .map(|((_, ino), _)| *ino)
-            .collect()
+        let all = self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX)));
+        all.map(|((_, ino), _)| *ino).collect()
     }
 
     fn check_lock_limit(&self, session: SessionId) -> Result<(), Status> {
@@ -277,45 +258,36 @@ impl FileLocks {
     fn grant_to_waiters(&mut self, ino: Ino, granted: &mut Vec<GrantedLock>) {
         loop {
             let Some(inode) = self.inodes.get_mut(&ino) else { return };
-            let free = |next: &Waiting| inode.held.blockers(next.wanted()).next().is_none();
+            let free = |next: &Waiting| inode.held.blockers(next.wanted).next().is_none();
             let Some(at) = inode.waiting.iter().position(free) else { return };
-            let next = inode.waiting[at];
-            let session = next.owner.session;
             let before = inode.len();
-            inode.waiting.remove(at);
-            inode.held.lock(next.owner, next.pid, next.range, next.kind);
+            let Waiting { number, wanted: Locked { owner, pid, range, kind } } = inode.waiting.remove(at);
+            inode.held.lock(owner, pid, range, kind);
             let after = inode.len();
-            self.note(ino, session, before, after);
-            granted.push(GrantedLock { session, notice: LockGiven { ino, wait: next.number } });
+            self.note(ino, owner.session, before, after);
+            granted.push(GrantedLock { session: owner.session, notice: LockGiven { ino, wait: number } });
         }
     }
 
     /// Returns whether the request would deadlock: its blockers wait, directly or indirectly, for its own owner.
-    fn would_deadlock(&self, ino: Ino, new: &Waiting) -> bool {
-        let mut waits: BTreeMap<Owner, Vec<(Ino, &Waiting)>> = BTreeMap::new();
-        for (at, inode) in self.inodes.iter().filter(|(_, inode)| !inode.waiting.is_empty()) {
-            for waiting in &inode.waiting {
-                waits.entry(waiting.owner).or_default().push((*at, waiting));
+    fn would_deadlock(&self, ino: Ino, new: Locked<Owner>) -> bool {
+        let mut waits: BTreeMap<Owner, Vec<(Ino, Locked<Owner>)>> = BTreeMap::new();
+        for (at, inode) in &self.inodes {
+            for Waiting { wanted, .. } in &inode.waiting {
+                waits.entry(wanted.owner).or_default().push((*at, *wanted));
             }
         }
-        let mut seen = BTreeSet::new();
-        let mut next: Vec<Owner> = self.blocking_owners(ino, new);
+        let blocking_owners = |&(ino, wanted): &(Ino, _)| self.blockers(ino, wanted).map(|held| held.owner);
+        let (mut seen, mut next) = (BTreeSet::new(), Vec::from_iter(blocking_owners(&(ino, new))));
         while let Some(owner) = next.pop() {
             if owner == new.owner {
                 return true;
             }
-            if !seen.insert(owner) {
-                continue;
-            }
-            for (at, waiting) in waits.get(&owner).into_iter().flatten() {
-                next.extend(self.blocking_owners(*at, waiting));
+            if seen.insert(owner) {
+                next.extend(waits.get(&owner).into_iter().flatten().flat_map(blocking_owners));
             }
         }
         false
-    }
-
-    fn blocking_owners(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
-        self.blockers(ino, waiting.wanted()).map(|held| held.owner).collect()
     }
 
     fn blockers(&self, ino: Ino, wanted: Locked<Owner>) -> impl Iterator<Item = &Locked<Owner>> {
@@ -326,6 +298,12 @@ impl FileLocks {
 impl Inode {
     fn len(&self) -> usize {
         self.held.len() + self.waiting.len()
+    }
+
+    /// Drops a session's waiters and locks. Returns whether it had a lock.
+    fn drop_session(&mut self, session: SessionId) -> bool {
+        self.waiting.retain(|waiting| waiting.wanted.owner.session != session);
+        self.held.retain(|held| held.owner.session != session)
     }
 }
 
@@ -352,8 +330,7 @@ impl Core {
             self.log_outdated_connections();
         }
         self.notify_lock_waiters(granted);
-        self.reply(client.caller, &set);
-        Ok(())
+        self.respond(client.caller, &set)
     }
 
     pub(crate) fn cancel_lock(&mut self, client: &Client, request: &CancelLock) -> Result<(), Status> {
@@ -363,8 +340,7 @@ impl Core {
             self.coherence.locks.note_closing(request.ino, owner, self.now.mono);
         }
         let set = self.coherence.locks.cancel(client.session, request);
-        self.reply(client.caller, &set);
-        Ok(())
+        self.respond(client.caller, &set)
     }
 
     pub(crate) fn test_lock(&mut self, client: &Client, request: &TestLock) -> Result<(), Status> {
@@ -374,8 +350,7 @@ impl Core {
             return Ok(());
         }
         let tested = self.coherence.locks.test(client.session, request);
-        self.reply(client.caller, &tested);
-        Ok(())
+        self.respond(client.caller, &tested)
     }
 
     /// Validates a lock request. `more`: the request acquires or tests a lock, so it depends on other sessions' locks.
@@ -418,20 +393,16 @@ impl Core {
             self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
-        claims
-            .iter()
-            .filter(|claim| !claim.range.is_reserved())
-            .for_each(|claim| self.coherence.grants.forbid_following(claim.ino, session));
+        for claim in claims.iter().filter(|claim| !claim.range.is_reserved()) {
+            self.coherence.grants.forbid_following(claim.ino, session);
+        }
         let mut granted = Vec::new();
         let outdated = self.outdated_indexes(session);
         let claimed = self.coherence.locks.claim(session, &claims, &mut granted);
         outdated.into_iter().for_each(|ino| self.coherence.locks.keep_outdated(ino, session));
         self.notify_lock_waiters(granted);
         claimed.map_err(|()| {
-            log::error!(
-                session:%;
-                "cannot resume a session: another session now holds one of its locks"
-            );
+            log::error!(session:%; "cannot resume a session: another session now holds one of its locks");
             Status::NoSession
         })
     }

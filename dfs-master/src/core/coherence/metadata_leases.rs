@@ -42,9 +42,7 @@ impl Holders {
         match self {
             Holders::One(one) if *one == session => {}
             Holders::One(one) => *self = Holders::Many(BTreeSet::from([*one, session])),
-            Holders::Many(many) => {
-                many.insert(session);
-            }
+            Holders::Many(many) => _ = many.insert(session),
         }
     }
 
@@ -99,7 +97,7 @@ pub(crate) struct Invalidation {
     pub(super) inos: Vec<Ino>,
     pub(super) names: Vec<(Ino, Name)>,
     pub(super) dirs: Vec<Ino>,
-    files: Vec<(Ino, u64)>,
+    pub(super) files: Vec<(Ino, u64)>,
     /// The directory leases that end.
     pub(super) ended: Vec<Ino>,
     /// See [`Callback::emptied`].
@@ -169,10 +167,8 @@ impl MetadataLeases {
     }
 
     pub(super) fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
-        [&self.current, &self.previous]
-            .into_iter()
-            .filter_map(move |table| table.get(ino.0))
-            .flat_map(Holders::iter)
+        let tables = [&self.current, &self.previous].into_iter();
+        tables.filter_map(move |table| table.get(ino.0)).flat_map(Holders::iter)
     }
 
     pub(crate) fn is_held_by_other(&self, ino: Ino, session: SessionId) -> bool {
@@ -200,69 +196,54 @@ impl Invalidation {
         Invalidation { inos, names, ..Invalidation::default() }
     }
 
-    /// Builds the end of a directory lease that no change has caused.
-    pub(super) fn ended(dir: Ino) -> Invalidation {
-        Invalidation { ended: vec![dir], ..Invalidation::default() }
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.inos.is_empty() && self.names.is_empty() && self.files.is_empty() && self.ended.is_empty()
     }
 
-    /// Builds the invalidation of open files, given with their sizes.
-    pub(super) fn files(files: Vec<(Ino, u64)>) -> Invalidation {
-        Invalidation { files, ..Invalidation::default() }
-    }
-
     /// Returns the names and attributes that an applied command has changed.
     fn by(command: &Command, answer: &CommandResult) -> Invalidation {
-        let name = |dir: Ino, name: &Name| (dir, name.clone());
-        let (inos, names) = match (command, answer) {
-            (_, CommandResult::Failed(_)) => return Invalidation::default(),
-            (Command::Create { create, .. }, _) => (Vec::new(), vec![name(create.parent, &create.name)]),
-            (Command::Commit(file), _) => (vec![file.commit.ino], Vec::new()),
-            (Command::Dirs(DirCommand::Resolve { ino, .. }), _) => (vec![*ino], Vec::new()),
-            (Command::Publish { publish, .. }, _) => {
-                (inos_of(answer), vec![name(publish.parent, &publish.name)])
-            }
-            (Command::Ns(ns) | Command::Remove { command: ns, .. }, _) => match ns {
-                NsCommand::Create(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
-                NsCommand::Mkdir(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
-                NsCommand::Bind(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
-                NsCommand::Mknod(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
-                NsCommand::Symlink(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
-                NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {
-                    (vec![op.ino], vec![name(op.parent, &op.name)])
-                }
-                NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => {
-                    (inos_of(answer), vec![name(op.parent, &op.name)])
-                }
-                NsCommand::Publish(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
-                NsCommand::Rmdir(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
+        let inode = |ino| Invalidation::of(vec![ino], Vec::new());
+        let entry = |inos, dir, name: &Name| Invalidation::of(inos, vec![(dir, name.clone())]);
+        let added = |dir, name| entry(Vec::new(), dir, name);
+        let removed = |dir, name| entry(inos_of(answer), dir, name);
+        match command {
+            _ if matches!(answer, CommandResult::Failed(_)) => Invalidation::default(),
+            Command::Create { create, .. } => added(create.parent, &create.name),
+            Command::Commit(file) => inode(file.commit.ino),
+            Command::Dirs(DirCommand::Resolve { ino, .. }) => inode(*ino),
+            Command::Publish { publish, .. } => removed(publish.parent, &publish.name),
+            Command::Ns(ns) | Command::Remove { command: ns, .. } => match ns {
+                NsCommand::Create(op) => added(op.parent, &op.name),
+                NsCommand::Mkdir(op) => added(op.parent, &op.name),
+                NsCommand::Bind(op) => added(op.parent, &op.name),
+                NsCommand::Mknod(op) => added(op.parent, &op.name),
+                NsCommand::Symlink(op) => added(op.parent, &op.name),
+                NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => entry(vec![op.ino], op.parent, &op.name),
+                NsCommand::Unlink(op) | NsCommand::UnlinkIf(op, _) => removed(op.parent, &op.name),
+                NsCommand::Publish(op) => removed(op.parent, &op.name),
+                NsCommand::Rmdir(op) => removed(op.parent, &op.name),
                 NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
-                    (inos_of(answer), vec![name(op.parent, &op.name), name(op.new_parent, &op.new_name)])
+                    let names = vec![(op.parent, op.name.clone()), (op.new_parent, op.new_name.clone())];
+                    Invalidation::of(inos_of(answer), names)
                 }
-                NsCommand::Setattr(op) => (vec![op.ino], Vec::new()),
-                NsCommand::Truncate(op) => (vec![op.ino], Vec::new()),
-                NsCommand::TruncateIntent(op) => (vec![op.ino], Vec::new()),
-                NsCommand::TruncateFinal(op) => (vec![op.ino], Vec::new()),
-                NsCommand::Trim(op) => (vec![op.ino], Vec::new()),
-                NsCommand::Commit(op) => (vec![op.ino], Vec::new()),
-                NsCommand::Share(op) => (vec![op.ino], Vec::new()),
-                NsCommand::Setxattr(op) => (vec![op.ino], Vec::new()),
-                NsCommand::Removexattr(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Setattr(op) => inode(op.ino),
+                NsCommand::Truncate(op) => inode(op.ino),
+                NsCommand::TruncateIntent(op) => inode(op.ino),
+                NsCommand::TruncateFinal(op) => inode(op.ino),
+                NsCommand::Trim(op) => inode(op.ino),
+                NsCommand::Commit(op) => inode(op.ino),
+                NsCommand::Share(op) => inode(op.ino),
+                NsCommand::Setxattr(op) => inode(op.ino),
+                NsCommand::Removexattr(op) => inode(op.ino),
                 // Chunk locations are not attributes, and unnamed inodes are in no directory.
                 NsCommand::SetChunk(_)
                 | NsCommand::ClearChunk(_)
                 | NsCommand::FreeInodes(_)
                 | NsCommand::Stage(_)
-                | NsCommand::CreateUnnamed(_) => {
-                    return Invalidation::default();
-                }
+                | NsCommand::CreateUnnamed(_) => Invalidation::default(),
             },
-            _ => return Invalidation::default(),
-        };
-        Invalidation { inos, names, ..Invalidation::default() }
+            _ => Invalidation::default(),
+        }
     }
 }
 
@@ -309,14 +290,9 @@ impl Core {
 
     /// Returns whether another session's directory grant covers the inode.
     fn is_granted_to_other(&self, ino: Ino, session: SessionId) -> bool {
-        let grants = &self.state.dir_grants;
-        let dir = || {
-            self.state
-                .ns
-                .inodes
-                .get(ino)
-                .map(|inode| if inode.kind == FileKind::Dir { ino } else { inode.parent })
-        };
+        let (grants, inodes) = (&self.state.dir_grants, &self.state.ns.inodes);
+        let dir =
+            || inodes.get(ino).map(|inode| if inode.kind == FileKind::Dir { ino } else { inode.parent });
         !grants.is_empty() && dir().and_then(|dir| grants.holder(dir)).is_some_and(|holder| holder != session)
     }
 
@@ -413,10 +389,8 @@ impl Core {
 
     /// Calls back other clients as if a client had changed this name. The reply to its request waits for them.
     pub(crate) fn call_back_name(&mut self, dir: Ino, name: Name, client: &Client) {
-        self.call_holders(
-            Invalidation::of(Vec::new(), vec![(dir, name)]),
-            Some((client.session, client.caller.rid)),
-        );
+        let request_key = Some((client.session, client.caller.rid));
+        self.call_holders(Invalidation::of(Vec::new(), vec![(dir, name)]), request_key);
     }
 
     pub(super) fn call_holders(&mut self, invalidation: Invalidation, request_key: Option<RequestKey>) {
@@ -450,7 +424,7 @@ impl Core {
         for dir in invalidation.names.iter().map(|(dir, _)| *dir).collect::<BTreeSet<Ino>>() {
             let has_called = callbacks.values().any(|it| it.names.iter().any(|(at, _)| *at == dir));
             if let Some(quiet_at) = self.coherence.busy_dirs.note_change(dir, author, has_called, now) {
-                self.coherence.dir_leases.withhold(dir, quiet_at);
+                self.coherence.dir_leases.withheld.insert(dir, quiet_at);
             }
             self.evict_from(dir, &mut callbacks);
         }
@@ -517,12 +491,10 @@ impl Core {
             }
             self.engine.callback_acknowledged(client.session, *number);
         }
-        request
-            .unused
-            .iter()
-            .for_each(|dir| self.coherence.dir_leases.note_unused(*dir, client.session, &request.numbers));
-        self.reply(client.caller, &Done {});
-        Ok(())
+        for dir in &request.unused {
+            self.coherence.dir_leases.note_unused(*dir, client.session, &request.numbers);
+        }
+        self.respond(client.caller, &Done {})
     }
 
     /// Releases overdue replies, and stops waiting for clients that have been unresponsive since their

@@ -54,7 +54,7 @@ impl Core {
             return;
         }
         let Ok(size) = self.state.ns.getattr(ino).map(|attr| attr.size) else { return };
-        let invalidation = || Invalidation::files(vec![(ino, size)]);
+        let invalidation = || Invalidation { files: vec![(ino, size)], ..Invalidation::default() };
         for (session, last) in readers {
             let is_current =
                 |last: &Refresh| last.size == size && !self.engine.replies().awaits(session, last.callback);
@@ -88,7 +88,8 @@ impl Core {
             }
         }
         for some in files.chunks(FILES_MAX) {
-            self.call_session_back(session, Invalidation::files(some.to_vec()), None);
+            let invalidation = Invalidation { files: some.to_vec(), ..Invalidation::default() };
+            self.call_session_back(session, invalidation, None);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Replies that carry attributes, and with them a metadata lease.
+//! The replies that several folders share. One that carries attributes also grants a metadata lease.
 
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{self, Done};
@@ -12,6 +12,29 @@ use crate::core::io::After;
 use crate::core::state::command::CommandResult;
 
 impl Core {
+    /// Like [`Core::reply`], as the last step of a handler that can fail.
+    pub(crate) fn respond<T: Serialize, E>(&mut self, to: Caller, message: &T) -> Result<(), E> {
+        self.reply(to, message);
+        Ok(())
+    }
+
+    pub(crate) fn reply_or_fail<T: Serialize>(&mut self, to: Caller, result: Result<T, Status>) {
+        match result {
+            Ok(message) => self.reply(to, &message),
+            Err(status) => self.fail(to, status),
+        }
+    }
+
+    /// Replies once the record `index` is durable, so that a power cut cannot undo the result.
+    pub(crate) fn reply_after<T: Serialize>(&mut self, to: Caller, message: &T, index: LogIndex) {
+        self.reply_at(to, message, index, self.after_durable(index));
+    }
+
+    /// Replies once all applied records are durable.
+    pub(crate) fn reply_when_durable<T: Serialize>(&mut self, to: Caller, message: &T) {
+        self.reply_after(to, message, self.state.applied);
+    }
+
     /// Like [`Core::reply`], and grants a lease on these inodes.
     pub(crate) fn reply_with_lease<T: Serialize>(
         &mut self,
@@ -74,9 +97,7 @@ impl Core {
             | CommandResult::Server(_)
             | CommandResult::Applied { .. }
             | CommandResult::Staged(_)
-            | CommandResult::Intended => {
-                self.reply_with_lease_at(caller, &Done {}, [], index, after);
-            }
+            | CommandResult::Intended => self.reply_with_lease_at(caller, &Done {}, [], index, after),
         }
     }
 

@@ -7,10 +7,12 @@ use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId};
 use dfs_proto::meta::{LockClaim, ResumePart};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
-use dfs_proto::units::{ChunkIndex, Micros};
+use dfs_proto::units::Micros;
 
+use super::Coherence;
 use crate::core::engine::lease;
 use crate::core::io::ConnId;
+use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::Unused;
 
 /// The most allocations tracked per session. Any further unused chunk stays allocated until its file is deleted.
@@ -30,7 +32,7 @@ pub(super) struct Resuming {
 }
 
 /// The leader's state of one logged session.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LiveSession {
     pub(crate) conn: Option<ConnId>,
     /// The session's newest connection, even if it has closed. Requests on an older connection are stale.
@@ -53,37 +55,6 @@ pub(crate) struct LiveSession {
     pub(crate) unwritten: BTreeMap<ChunkId, Unused>,
 }
 
-impl LiveSession {
-    fn new(now: Micros, conn: Option<ConnId>) -> LiveSession {
-        LiveSession {
-            conn,
-            last_conn: conn.unwrap_or(ConnId(0)),
-            heard: now,
-            resuming: Resuming::default(),
-            resuming_since: None,
-            tracking_due: None,
-            tracking_proposed: false,
-            ending: false,
-            settled: false,
-            evicted: false,
-            unwritten: BTreeMap::new(),
-        }
-    }
-
-    /// Returns whether the session's requests are served.
-    #[must_use]
-    pub(super) fn is_active(&self) -> bool {
-        !self.ending && !self.evicted
-    }
-
-    /// Tracks a new allocation, up to [`UNWRITTEN_MAX`].
-    pub(crate) fn allocated(&mut self, ino: Ino, index: ChunkIndex, chunk: ChunkId) {
-        if self.unwritten.len() < UNWRITTEN_MAX {
-            self.unwritten.insert(chunk, Unused { ino, index, chunk });
-        }
-    }
-}
-
 /// The table of all sessions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiveSessions {
@@ -102,14 +73,20 @@ impl LiveSessions {
         self.table.get_mut(&id)
     }
 
+    /// Returns a session whose requests are served, or else `NoSession`.
+    pub(super) fn active(&mut self, id: SessionId) -> Result<&mut LiveSession, Status> {
+        self.table.get_mut(&id).filter(|live| !live.ending && !live.evicted).ok_or(Status::NoSession)
+    }
+
     /// Adds a logged session that has yet to resume with this leader, and gives it a fresh lease.
     pub(crate) fn expect(&mut self, id: SessionId, now: Micros, evicted: bool) {
-        self.table.insert(id, LiveSession { evicted, ..LiveSession::new(now, None) });
+        self.table.insert(id, LiveSession { heard: now, evicted, ..LiveSession::default() });
         self.unresumed.insert(id);
     }
 
     pub(crate) fn opened(&mut self, id: SessionId, conn: ConnId, now: Micros) {
-        self.table.insert(id, LiveSession::new(now, Some(conn)));
+        let live = LiveSession { conn: Some(conn), last_conn: conn, heard: now, ..LiveSession::default() };
+        self.table.insert(id, live);
     }
 
     pub(crate) fn remove(&mut self, id: SessionId) -> Option<LiveSession> {
@@ -129,7 +106,7 @@ impl LiveSessions {
         part: ResumePart,
         now: Micros,
     ) -> Result<(bool, Resuming), Status> {
-        let live = self.table.get_mut(&id).filter(|live| live.is_active()).ok_or(Status::NoSession)?;
+        let live = self.active(id)?;
         if part.has_previous && (live.last_conn, live.conn) != (conn, None) {
             return Err(Status::Overloaded);
         }
@@ -138,22 +115,9 @@ impl LiveSessions {
             return Err(Status::NoSession);
         }
         (live.conn, live.last_conn, live.heard) = ((!part.has_next).then_some(conn), conn, now);
-        let first = if part.has_next { self.unresumed.contains(&id) } else { self.unresumed.remove(&id) };
         let earlier = std::mem::take(&mut live.resuming);
+        let first = if part.has_next { self.unresumed.contains(&id) } else { self.unresumed.remove(&id) };
         Ok((first, if part.has_previous { earlier } else { Resuming::default() }))
-    }
-
-    /// Extends all leases by `ms`, the time for which this leader was stalled.
-    pub(super) fn extend_leases(&mut self, ms: u64) {
-        for live in self.table.values_mut() {
-            (live.heard, live.resuming_since) =
-                (live.heard.plus_ms(ms), live.resuming_since.map(|since| since.plus_ms(ms)));
-        }
-    }
-
-    /// Gives every session a fresh lease, after a period in which none could resume.
-    pub(crate) fn restart_leases(&mut self, now: Micros) {
-        self.table.values_mut().for_each(|live| (live.heard, live.resuming_since) = (now, None));
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &LiveSession)> {
@@ -180,11 +144,37 @@ impl LiveSessions {
             |live: &LiveSession| !live.ending && now >= lease::expiry_bound(live.heard, lease_ms);
         self.table.iter().filter(|(_, live)| is_expired(live)).map(|(id, _)| *id).collect()
     }
+}
 
-    /// Stops tracking an allocation that has been written.
-    pub(crate) fn used(&mut self, session: SessionId, chunk: ChunkId) {
-        if let Some(live) = self.table.get_mut(&session) {
-            live.unwritten.remove(&chunk);
+impl Coherence {
+    /// Extends all session leases by `ms`, the time for which this leader was stalled.
+    pub(crate) fn extend_leases(&mut self, ms: u64) {
+        for live in self.sessions.table.values_mut() {
+            live.heard = live.heard.plus_ms(ms);
+            live.resuming_since = live.resuming_since.map(|since| since.plus_ms(ms));
         }
+    }
+
+    /// Gives every session a fresh lease, after a period in which none could resume.
+    pub(crate) fn restart_leases(&mut self, now: Micros) {
+        self.sessions.table.values_mut().for_each(|live| (live.heard, live.resuming_since) = (now, None));
+    }
+
+    /// Stops answering a session, so that its lease runs out.
+    pub(crate) fn evict(&mut self, session: SessionId) {
+        self.sessions.table.entry(session).and_modify(|live| live.evicted = true);
+    }
+
+    /// Remembers a new chunk, so that it can be dropped if the session ends without writing it.
+    pub(crate) fn note_allocation(&mut self, session: SessionId, at: ChunkSlot, chunk: ChunkId) {
+        if let Some(live) = self.sessions.get_mut(session).filter(|live| live.unwritten.len() < UNWRITTEN_MAX)
+        {
+            live.unwritten.insert(chunk, Unused { ino: at.ino, index: at.index, chunk });
+        }
+    }
+
+    /// Records that the session has written a chunk that was allocated for it.
+    pub(crate) fn allocation_used(&mut self, session: SessionId, chunk: ChunkId) {
+        self.sessions.table.entry(session).and_modify(|live| _ = live.unwritten.remove(&chunk));
     }
 }

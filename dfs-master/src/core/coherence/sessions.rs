@@ -45,8 +45,7 @@ impl Core {
             Some(principal) => Command::Security(SecurityCommand::OpenSession { name, os_boot, principal }),
             None => Command::OpenSession { name, os_boot },
         };
-        self.propose(None, command, then)?;
-        Ok(())
+        self.propose(None, command, then).map(drop)
     }
 
     /// Replies to an open once its record is durable. A power cut could otherwise lose the session id, and another
@@ -68,9 +67,8 @@ impl Core {
         let answers_callbacks = link.answers_callbacks;
         self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
         self.set_listening(*session, answers_callbacks);
-        let after = self.after_durable(index);
         let opened = SessionOpened { tail_kept, cache_ms: self.cache_lease_ms(), ..self.opened(*session) };
-        self.reply_at(caller, &opened, index, after);
+        self.reply_after(caller, &opened, index);
         self.schedule_tracking(*session, false);
     }
 
@@ -233,15 +231,13 @@ impl Core {
 
     pub(crate) fn keep_alive(&mut self, client: &Client, request: &KeepAlive) -> Result<(), Status> {
         let servers_changed = request.servers_epoch != self.state.servers.epoch();
-        self.reply(client.caller, &Alive { servers_changed });
-        Ok(())
+        self.respond(client.caller, &Alive { servers_changed })
     }
 
     pub(crate) fn release(&mut self, client: &Client, request: &Release) -> Result<(), Status> {
         request.unsettled.iter().for_each(|ino| self.mark_writes_in_doubt(*ino));
         self.close_handles(client.session, &request.handles);
-        self.reply(client.caller, &Done {});
-        Ok(())
+        self.respond(client.caller, &Done {})
     }
 
     /// Closes handles of a session. Those that are closed already change nothing.
@@ -261,8 +257,7 @@ impl Core {
         for (ino, grant) in &request.grants {
             self.coherence.grants.return_grant(*ino, client.session, *grant);
         }
-        self.reply(client.caller, &Done {});
-        Ok(())
+        self.respond(client.caller, &Done {})
     }
 
     /// Checks that the session still exists. A request that spans several records can outlive its session, and a handle
@@ -330,8 +325,7 @@ impl Core {
         let session = SessionId(RECOVERY_SESSION_BIT | caller.conn.0);
         self.engine.bind_session(caller.conn, session);
         self.coherence.sessions.opened(session, caller.conn, self.now.mono);
-        let opened = self.opened(session);
-        self.reply(caller, &opened);
+        self.reply(caller, &self.opened(session));
     }
 
     /// Ends the unlogged recovery sessions, which last only as long as their hold.
@@ -348,24 +342,15 @@ impl Core {
     /// # Errors
     /// `NoSession` if the session is unknown, ending or evicted.
     pub(crate) fn renew_session(&mut self, session: SessionId) -> Result<(), Status> {
-        let live = self
-            .coherence
-            .sessions
-            .get_mut(session)
-            .filter(|live| live.is_active())
-            .ok_or(Status::NoSession)?;
-        live.heard = self.now.mono;
+        self.coherence.sessions.active(session)?.heard = self.now.mono;
         self.coherence.leases.mark_responsive(session);
         Ok(())
     }
 
     /// Detaches a closed connection from its session.
     pub(crate) fn client_disconnected(&mut self, conn: ConnId, session: Option<SessionId>) {
-        if let Some(session) = session
-            && let Some(live) = self.coherence.sessions.get_mut(session)
-            && live.conn == Some(conn)
-        {
-            live.conn = None;
+        if let Some(live) = session.and_then(|session| self.coherence.sessions.get_mut(session)) {
+            live.conn.take_if(|own| *own == conn);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::ops::Deref;
 
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, NodeId};
+use dfs_proto::ids::{ChunkId, LogIndex, NodeId};
 
 use crate::core::Core;
 use crate::core::replication::context;
@@ -146,9 +146,7 @@ impl Core {
         self.note_goals(command);
         self.replication.finalizer_mut().note_reconfigured(&self.state, command);
         if let Command::DropHoles { chunks } = command {
-            let files: Vec<Ino> =
-                chunks.iter().filter_map(|hole| Some(self.state.chunks.get(hole.chunk)?.ino)).collect();
-            files.into_iter().for_each(|ino| self.block_count_changed(ino));
+            self.block_counts_changed(chunks.iter().map(|hole| hole.chunk));
         }
     }
 
@@ -199,10 +197,9 @@ impl Core {
         self.replication.learn_name(&self.state, &record.command, &outcome.result);
         self.fs_decide(|fs, cx| fs.follow_quotas(cx, &record.command, &outcome.result));
         if let Some(origin) = record.origin {
-            outcome
-                .created_by(&record.command)
-                .iter()
-                .for_each(|ino| self.claim_logged(origin.session, *ino));
+            for ino in outcome.created_by(&record.command) {
+                self.claim_logged(origin.session, *ino);
+            }
         }
         match &record.command {
             Command::EndSession { session } => {
@@ -228,11 +225,7 @@ impl Core {
                 self.fs.recalls().note_grants_changed();
                 self.wake_snapshot();
             }
-            Command::CountBlocks { chunks } => {
-                let files: Vec<Ino> =
-                    chunks.iter().filter_map(|count| Some(self.state.chunks.get(count.chunk)?.ino)).collect();
-                files.into_iter().for_each(|ino| self.block_count_changed(ino));
-            }
+            Command::CountBlocks { chunks } => self.block_counts_changed(chunks.iter().map(|it| it.chunk)),
             Command::ReserveIds { below } => self.engine.ids_reserved(index, *below),
             Command::Recovering { chunks } => self.recovering_applied(index, chunks),
             Command::Activate { chunks } => self.activate_applied(index, chunks),

@@ -6,8 +6,7 @@
 use bytes::Bytes;
 use dfs_proto::admin::{self, ConflictId, OrderReport};
 use dfs_proto::chunk::Member;
-use dfs_proto::control::{Built, Settle, WithdrawChunk};
-use dfs_proto::frame::decode_message;
+use dfs_proto::control::{Built, Examined, Settle, WithdrawChunk};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, RequestId, ServerNum, SessionId, SizeEpoch};
 use dfs_proto::meta::Done;
 use dfs_proto::security::Identity;
@@ -19,7 +18,7 @@ use crate::core::admin::fsck::InventoryCheck;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::coding::jobs::BuildId;
 use crate::core::control::registration::Registration;
-use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::request::{self, Caller, Client};
 use crate::core::fs::open::OpenFlow;
 use crate::core::fs::truncate::Truncation;
 use crate::core::io::{After, CallNum};
@@ -117,82 +116,32 @@ impl Then {
 /// The continuation of a call to a chunk server.
 #[derive(Clone, Debug)]
 pub(crate) enum PendingCall {
-    Apply {
-        server: ServerNum,
-        incarnation: Incarnation,
-    },
-    Fence {
-        process: Process,
-        chunks: Vec<(ChunkId, ChunkVersion)>,
-    },
-    Reconcile {
-        process: Process,
-        chunk: ChunkId,
-        version: ChunkVersion,
-        settle: Settle,
-    },
-    AddLearner {
-        chunk: ChunkId,
-        learner: Member,
-    },
-    Delete {
-        server: ServerNum,
-        chunks: Vec<ChunkId>,
-    },
-    Zero {
-        ino: Ino,
-        size_epoch: SizeEpoch,
-        version: ChunkVersion,
-    },
-    Finalize {
-        server: ServerNum,
-        chunks: Vec<(ChunkId, WriteEpoch)>,
-    },
-    Withdraw {
-        process: Process,
-        chunks: Vec<WithdrawChunk>,
-    },
-    StartScrub {
-        server: ServerNum,
-    },
-    Clone {
-        slot: ChunkSlot,
-        own: ChunkId,
-        server: ServerNum,
-    },
-    /// The private copy of a coded chunk.
-    Rebuild {
-        slot: ChunkSlot,
-        own: ChunkId,
-        server: ServerNum,
-    },
+    Apply { server: ServerNum, incarnation: Incarnation },
+    Fence { process: Process, chunks: Vec<(ChunkId, ChunkVersion)> },
+    Reconcile { process: Process, chunk: ChunkId, version: ChunkVersion, settle: Settle },
+    AddLearner { chunk: ChunkId, learner: Member },
+    Delete { server: ServerNum, chunks: Vec<ChunkId> },
+    Zero { ino: Ino, size_epoch: SizeEpoch, version: ChunkVersion },
+    Finalize { server: ServerNum, chunks: Vec<(ChunkId, WriteEpoch)> },
+    Withdraw { process: Process, chunks: Vec<WithdrawChunk> },
+    StartScrub { server: ServerNum },
+    Clone { slot: ChunkSlot, own: ChunkId, server: ServerNum },
+    CloneCoded { slot: ChunkSlot, own: ChunkId, server: ServerNum },
     Build(BuildId),
-    HashReplicas {
-        server: ServerNum,
-        number: u64,
-    },
+    HashReplicas { server: ServerNum, number: u64 },
     CheckStripe(StripeCheck),
-    PauseWrites {
-        chunk: ChunkId,
-        since: Micros,
-    },
+    PauseWrites { chunk: ChunkId, since: Micros },
     Blocks(BlocksCall),
     ReadConflict(Caller),
     ReleaseBlocks(ServerNum, ConflictId),
     Inventory(Box<InventoryCheck>),
-    Examine {
-        caller: Caller,
-    },
-    Report {
-        server: ServerNum,
-        incarnation: Incarnation,
-        chunks: Vec<ChunkId>,
-    },
+    Examine { caller: Caller },
+    Report { server: ServerNum, incarnation: Incarnation, chunks: Vec<ChunkId> },
 }
 
 /// Decodes the reply to a call.
 fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Result<T, Status> {
-    result.and_then(|bytes| decode_message(&bytes).map_err(|_bad| Status::Malformed))
+    request::decode(&result?)
 }
 
 impl Core {
@@ -222,16 +171,12 @@ impl Core {
             }
             Then::OpenSession { caller, tail_kept } => self.session_opened(caller, tail_kept, answer, index),
             Then::CloseSession(caller) => self.reply_at(caller, &Done {}, index, After::Now),
-            Then::Recovered(caller) => {
-                let (report, after) = (self.recover_report(), self.after_durable(index));
-                self.reply_at(caller, &report, index, after);
-            }
+            Then::Recovered(caller) => self.reply_after(caller, &self.recover_report(), index),
             Then::Policy(caller) => self.reply_policy(caller, None),
             Then::Ordered(caller, notes) => {
-                let after = self.after_durable(index);
-                self.reply_at(caller, &OrderReport { refused: None, notes }, index, after);
+                self.reply_after(caller, &OrderReport { refused: None, notes }, index)
             }
-            Then::Goal(caller, set) => self.reply_goal(caller, &set),
+            Then::Goal(caller, set) => self.reply_when_durable(caller, &set),
             Then::Register(registration) => self.server_logged(*registration, answer, index),
             Then::Joined { caller, token } => self.master_joined(caller, token, index),
             Then::Promote(promotion) => self.promoted(&promotion, answer, index),
@@ -267,7 +212,7 @@ impl Core {
             }
             PendingCall::Withdraw { process, chunks } => self.withdrew(process, &chunks, decode(result)),
             PendingCall::Clone { slot, own, server } => self.cloned(slot, own, server, decode(result)),
-            PendingCall::Rebuild { slot, own, server } => {
+            PendingCall::CloneCoded { slot, own, server } => {
                 self.cloned(slot, own, server, decode(result).map(|Built { .. }| Done {}))
             }
             PendingCall::Build(build) => self.build_completed(build, decode(result)),
@@ -284,7 +229,7 @@ impl Core {
                 }
             }
             PendingCall::StartScrub { server } => self.scrub_ordered(server, decode(result)),
-            PendingCall::Examine { caller } => self.examined(caller, decode(result)),
+            PendingCall::Examine { caller } => self.reply_or_fail(caller, decode::<Examined>(result)),
             PendingCall::Report { server, incarnation, chunks } => {
                 self.replicas_reported((server, incarnation), &chunks, decode(result));
             }

@@ -72,12 +72,9 @@ impl Core {
     fn step_down(&mut self) {
         log::info!("no longer the leader, in term {}", self.term());
         if planted!(NotLeaderForUndecided) {
-            let callers = self
-                .engine
-                .take_continuations()
-                .into_iter()
-                .filter_map(|mut then| then.caller_mut().copied());
-            callers.for_each(|caller| self.fail(caller, Status::NotLeader));
+            for mut then in self.engine.take_continuations() {
+                then.caller_mut().into_iter().for_each(|caller| self.fail(*caller, Status::NotLeader));
+            }
         }
         self.dispatcher.leading = false;
         let served: Vec<_> =

@@ -74,7 +74,7 @@ impl Core {
         }
         match caller.op {
             Op::OpenSession => return self.open_session(caller, &decode(body)?),
-            Op::ResumeSession => return self.resume(caller, limits, decode(body)?),
+            Op::ResumeSession => return self.resume(caller, limits, body),
             _ => {}
         }
         let session = session.ok_or(Status::NoSession)?;
@@ -89,9 +89,7 @@ impl Core {
         if origin.is_some() && self.coherence.may_have_old_leases(&self.state, self.now.mono) {
             return Err(Status::Recalling);
         }
-        if let Some(origin) = origin
-            && self.handle_retry(&client, limits, origin, body)?
-        {
+        if self.handle_retry(&client, limits, body)? {
             return Ok(());
         }
         if self.fs_decide(|fs, cx| fs.recalls().recall_for_client(cx, session, caller.op, body)) {
@@ -101,16 +99,12 @@ impl Core {
         if self.queue_behind_truncation(&client, body) {
             return Ok(());
         }
-        self.fs.check_freeze(&self.state, session, caller.op, body)?;
+        self.fs.check_freeze(&self.state, &client, body)?;
         self.serve(&client, limits, body)
     }
 
-    fn resume(
-        &mut self,
-        caller: Caller,
-        limits: Limits,
-        mut request: meta::ResumeSession,
-    ) -> Result<(), Status> {
+    fn resume(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        let mut request: meta::ResumeSession = decode(body)?;
         let session = request.session;
         if limits != Limits::default() {
             self.confinement(limits, session).screen_claims(&mut request);
@@ -120,15 +114,10 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether the mutation is a retry. If so, it is answered from the reply cache or when its record
-    /// is applied.
-    fn handle_retry(
-        &mut self,
-        client: &Client,
-        limits: Limits,
-        origin: Origin,
-        body: &[u8],
-    ) -> Result<bool, Status> {
+    /// Returns whether the request is the retry of a mutation. If so, it is answered from the reply cache or when its
+    /// record is applied.
+    fn handle_retry(&mut self, client: &Client, limits: Limits, body: &[u8]) -> Result<bool, Status> {
+        let Some(origin) = client.origin else { return Ok(false) };
         let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
         let answer = match session.lookup(origin.rid) {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
@@ -162,24 +151,21 @@ impl Core {
                     Some(then) => {
                         Some(then.caller_mut().map(|caller| std::mem::replace(caller, client.caller)))
                     }
-                    None => self.fs.truncation_caller(origin).map(|caller| caller.replace(client.caller)),
+                    None => self.fs.truncations_mut().caller_of(origin).map(|it| it.replace(client.caller)),
                 };
                 if let Some(before) = in_flight {
                     before.into_iter().for_each(|before| self.fail(before, SUPERSEDED));
                     return Ok(true);
                 }
-                return if origin.rid.0 >= origin.done.0.saturating_add(REPLY_CACHE_MAX) {
-                    Err(Status::Overloaded)
-                } else {
-                    Ok(false)
-                };
+                let is_beyond_cache = origin.rid.0 >= origin.done.0.saturating_add(REPLY_CACHE_MAX);
+                return if is_beyond_cache { Err(Status::Overloaded) } else { Ok(false) };
             }
         };
         let then = self.then_of(client, body)?;
         // The cached answer may be that of another operation, and must not open its file unchecked.
         if let (Then::Open(flow), CommandResult::Attr(attr) | CommandResult::Created(attr)) = (&then, &answer)
         {
-            self.confinement(limits, client.session).open(attr.ino, flow.access(), flow.writes())?;
+            self.confinement(limits, client.session).open(attr.ino, flow.access, flow.writes())?;
         }
         let outcome = Outcome { result: answer, dropped: Vec::new() };
         self.then(self.state.applied, client.origin, then, &outcome);
@@ -189,13 +175,11 @@ impl Core {
     /// Rebuilds a mutation's continuation, for a result from the reply cache.
     fn then_of(&mut self, client: &Client, body: &[u8]) -> Result<Then, Status> {
         Ok(match client.caller.op {
-            Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
-            Op::Create => Then::Open(Box::new(OpenFlow::of_create(client, &decode(body)?))),
-            Op::CreateUnnamed => Then::Open(Box::new(OpenFlow::of_unnamed(client, &decode(body)?))),
+            Op::Open => OpenFlow::of_open(client, &decode(body)?).into(),
+            Op::Create => OpenFlow::of_create(client, &decode(body)?).into(),
+            Op::CreateUnnamed => OpenFlow::of_unnamed(client, &decode(body)?).into(),
             // `JoinUpload` has all fields of `CreateStaged`.
-            Op::CreateStaged | Op::JoinUpload => {
-                Then::Open(Box::new(OpenFlow::of_staged(client, &decode(body)?)))
-            }
+            Op::CreateStaged | Op::JoinUpload => OpenFlow::of_staged(client, &decode(body)?).into(),
             Op::Publish => Then::ReplyDurable(client.caller),
             Op::ApplyChanges => Then::Changes(client.caller),
             Op::MapWrite => {
@@ -213,8 +197,7 @@ impl Core {
             Op::KeepAlive => self.keep_alive(client, &decode(body)?),
             Op::RenewDirs => {
                 let renewal = self.renew_dir_leases(client.session);
-                self.reply(client.caller, &renewal);
-                Ok(())
+                self.respond(client.caller, &renewal)
             }
             Op::GrantDir => self.grant_dir(client, decode(body)?),
             Op::ReportActivity => self.take_report(client, decode(body)?),
@@ -226,7 +209,7 @@ impl Core {
                 self.apply_changes(client, batch)
             }
             Op::Open | Op::Create => self.open_in_turn(client, body),
-            Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
+            Op::CreateUnnamed => self.create_unnamed(client, body),
             Op::CreateStaged => {
                 let request: meta::CreateStaged = decode(body)?;
                 self.charge_further(request.count.unwrap_or(1).saturating_sub(1).into());
@@ -236,8 +219,8 @@ impl Core {
             Op::JoinUpload => self.join_upload(client, decode(body)?),
             Op::Publish => self.publish(client, decode(body)?),
             Op::PathOf => self.path_of(client, decode(body)?),
-            Op::ReaddirXattr => self.readdir_xattr(client, limits, &decode(body)?),
-            Op::ListKeys => self.list_keys(client, limits, &decode(body)?),
+            Op::ReaddirXattr => self.readdir_xattr(client, limits, body),
+            Op::ListKeys => self.list_keys(client, limits, body),
             Op::UnlinkIf => self.unlink_if(client, decode(body)?),
             Op::Release => {
                 let release: meta::Release = decode(body)?;
@@ -254,7 +237,7 @@ impl Core {
                 self.commit(client, commit)
             }
             Op::OpenChunks => self.open_chunks(client, &decode(body)?),
-            Op::FinalizeWritten => self.finalize_written(client, &decode(body)?),
+            Op::FinalizeWritten => self.finalize_written(client, body),
             Op::DropHoles => self.drop_holes(client, &decode(body)?),
             Op::ShareChunk => self.share_chunk(client, &decode(body)?),
             Op::SetLock => self.lock_after_trim(client, &decode(body)?),
@@ -263,67 +246,51 @@ impl Core {
             Op::CalledBack => self.called_back(client, &decode(body)?),
             Op::TellSize => self.size_reported(client, decode(body)?),
             Op::Reserve => self.reserve(client, decode(body)?),
-            Op::ReturnAllowances => self.return_allowances(client, &decode(body)?),
+            Op::ReturnAllowances => self.return_allowances(client, body),
             Op::Paused => self.paused(client, decode(body)?),
             Op::Setattr => self.setattr(client, &decode(body)?),
-            Op::Suspect => self.client_suspects(client, limits, decode(body)?),
+            Op::Suspect => self.client_suspects(client, limits, body),
             _ => self.name_request(client, body),
         }
     }
 
-    fn readdir_xattr(
-        &mut self,
-        client: &Client,
-        limits: Limits,
-        request: &meta::ReaddirXattr,
-    ) -> Result<(), Status> {
-        let mut listing = list_with_xattr(&self.fs_context(), client, request)?;
+    fn readdir_xattr(&mut self, client: &Client, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        let request: meta::ReaddirXattr = decode(body)?;
+        let mut listing = list_with_xattr(&self.fs_context(), client, &request)?;
         let values = listing.entries.iter_mut().map(|(entry, value)| (entry.ino, value));
         self.confinement(limits, client.session).screen_values(&request.name, values);
-        self.reply(client.caller, &listing);
-        Ok(())
+        self.respond(client.caller, &listing)
     }
 
-    fn list_keys(&mut self, client: &Client, limits: Limits, request: &meta::ListKeys) -> Result<(), Status> {
-        let mut listing = list_keys(&self.fs_context(), client, request)?;
+    fn list_keys(&mut self, client: &Client, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        let request: meta::ListKeys = decode(body)?;
+        let mut listing = list_keys(&self.fs_context(), client, &request)?;
         let values = listing.entries.iter_mut().map(|found| (found.entry.ino, &mut found.value));
         self.confinement(limits, client.session)
             .screen_values(request.xattr.as_deref().unwrap_or_default(), values);
-        self.reply(client.caller, &listing);
-        Ok(())
+        self.respond(client.caller, &listing)
     }
 
-    fn client_suspects(
-        &mut self,
-        client: &Client,
-        limits: Limits,
-        mut request: meta::Suspect,
-    ) -> Result<(), Status> {
+    fn client_suspects(&mut self, client: &Client, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        let mut request: meta::Suspect = decode(body)?;
         self.screen_client_reports(client.caller.conn, limits, &mut request.reports);
         self.suspected(None, &request.reports);
-        self.reply(client.caller, &Done {});
-        Ok(())
+        self.respond(client.caller, &Done {})
     }
 
-    /// Serves a request if the caller may use this server id.
-    fn as_server(
-        &mut self,
-        caller: Caller,
-        id: ServerId,
-        serve: impl FnOnce(&mut Core) -> Result<(), Status>,
-    ) -> Result<(), Status> {
-        match self.admit_server(caller.conn, id) {
-            Ok(()) => return serve(self),
-            Err((status, why)) => self.fail_with(caller, status, why),
-        }
-        Ok(())
+    /// Returns whether the caller may use this server id, and refuses its request if not.
+    fn admits_as_server(&mut self, caller: Caller, id: ServerId) -> bool {
+        self.admit_server(caller.conn, id)
+            .map_err(|(status, why)| self.fail_with(caller, status, why))
+            .is_ok()
     }
 
     fn server_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
         if caller.op == Op::Register {
             let request: Register = decode(body)?;
             self.learn_revocations(request.server, &request.revocations);
-            return self.as_server(caller, request.server, |core| core.register_request(caller, request));
+            let is_admitted = self.admits_as_server(caller, request.server);
+            return if is_admitted { self.register_request(caller, request) } else { Ok(()) };
         }
         let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;
         if self.cluster.servers().get(server).is_some_and(|live| live.last_conn > caller.conn) {
@@ -335,7 +302,8 @@ impl Core {
             Op::Heartbeat => {
                 // Another principal may have bound the id at the same time.
                 let id = self.state.servers.get(server).ok_or(Status::NotServing)?.info.id;
-                self.as_server(caller, id, |core| core.heartbeat(caller, server, decode(body)?))
+                let is_admitted = self.admits_as_server(caller, id);
+                if is_admitted { self.heartbeat(caller, server, decode(body)?) } else { Ok(()) }
             }
             Op::Inventory => self.inventory(caller, server, &decode(body)?),
             Op::ReportTrouble => {
@@ -344,8 +312,7 @@ impl Core {
                 let ReportTrouble { reports, failed } = trouble;
                 self.suspected(Some(server), &reports);
                 failed.iter().for_each(|chunk| self.replica_lost(*chunk, server));
-                self.reply(caller, &Done {});
-                Ok(())
+                self.respond(caller, &Done {})
             }
             Op::LearnerReady => self.learner_ready(caller, server, decode(body)?),
             Op::GracefulStop => {
@@ -353,8 +320,7 @@ impl Core {
                 if self.cluster.server_stopped(server, boot) {
                     self.observe_stop(server);
                 }
-                self.reply(caller, &Done {});
-                Ok(())
+                self.respond(caller, &Done {})
             }
             _ => Err(Status::UnknownOp),
         }

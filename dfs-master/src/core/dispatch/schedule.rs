@@ -16,7 +16,7 @@ impl Core {
         if let Some(arrival) = self.await_limits(Arrival { request, work, since: self.now.mono })
             && let Some(arrival) = self.await_turn(arrival)
         {
-            self.serve_charged(&arrival);
+            self.serve_charged(&arrival, Core::route);
         }
     }
 
@@ -37,25 +37,20 @@ impl Core {
             && let Some(arrival) = self.next_in_turn()
         {
             has_served = true;
-            self.serve_charged(&arrival);
+            self.serve_charged(&arrival, Core::route);
         }
         has_served
     }
 
     fn schedule_earned(&mut self, request: Deferred, sender: Sender, since: Micros) {
         let Some(work) = self.work_of(request.caller, sender) else { return self.route(&request) };
-        self.await_turn(Arrival { request, work, since })
-            .iter()
-            .for_each(|arrival| self.serve_charged(arrival));
+        if let Some(arrival) = self.await_turn(Arrival { request, work, since }) {
+            self.serve_charged(&arrival, Core::route);
+        }
     }
 
-    fn serve_charged(&mut self, arrival: &Arrival) {
-        let serving = self.begin_serving(arrival);
-        self.route(&arrival.request);
-        self.end_serving(serving);
-    }
-
-    fn route(&mut self, request: &Deferred) {
+    /// Serves a request that has passed the limits and the queue.
+    pub(crate) fn route(&mut self, request: &Deferred) {
         self.request(request.caller, request.rid, request.done, &request.body);
     }
 }

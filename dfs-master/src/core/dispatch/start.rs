@@ -1,6 +1,6 @@
 //! Builds a core from the recovered checkpoint and log.
 
-use dfs_proto::ids::{LogIndex, Term};
+use dfs_proto::ids::Term;
 
 use super::Dispatcher;
 use super::apply::AppliedState;
@@ -33,14 +33,9 @@ fn skip_terms(old: HardState, skip: u64) -> HardState {
 
 /// Checks that entries which are applied later will be understood.
 fn check_versions(entries: &[LogEntry], supported: u8) -> Result<(), StartError> {
-    match entries.iter().find(|entry| entry.kind == EntryKind::Command && version_of(&entry.data) > supported)
-    {
-        Some(entry) => Err(StartError::BadCommand {
-            index: entry.index,
-            why: BadCommand::Version(version_of(&entry.data)),
-        }),
-        None => Ok(()),
-    }
+    let mut commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+    let Some(entry) = commands.find(|entry| version_of(&entry.data) > supported) else { return Ok(()) };
+    Err(StartError::BadCommand { index: entry.index, why: BadCommand::Version(version_of(&entry.data)) })
 }
 
 impl Core {
@@ -90,12 +85,7 @@ impl Core {
             LogProgress::recovered(last.index, base.index, last_command.term, checkpoint.index, hard_state);
         terms.into_iter().for_each(|id| log.note_term(id));
         Ok(Core {
-            dispatcher: Dispatcher {
-                elected_in: None,
-                leading: false,
-                migration_proposed: LogIndex(0),
-                last_tick: now.mono,
-            },
+            dispatcher: Dispatcher { last_tick: now.mono, ..Dispatcher::default() },
             admin: Admin::default(),
             protection: Protection::default(),
             sharing: Sharing::default(),

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
-use dfs_proto::meta::GrantKind;
 use dfs_proto::protect::Subject;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Micros};
@@ -20,9 +19,7 @@ pub(super) fn is_unused(cx: &Context<'_>, unused: &Unused, session: SessionId) -
     !cx.replication.has_file(unused.chunk)
             && !cx.coherence.grants().is_open_by_other_writer(unused.ino, session)
             // A Write grant outlives the last close, and its holder caches chunk locations.
-            && !cx.coherence.grants().kinds(unused.ino).iter().any(|(holder, kind)| {
-                *holder != session && *kind == GrantKind::Write
-            })
+&& !cx.coherence.grants().has_other_write_grant(unused.ino, session)
             && cx.state.ns.intent(unused.ino).is_none()
 }
 

@@ -21,7 +21,7 @@ use super::Fs;
 use super::context::{Action, Context};
 use super::recount::{Demand, Requester};
 use crate::core::Core;
-use crate::core::engine::request::Client;
+use crate::core::engine::request::{Client, decode};
 use crate::core::state::State;
 use crate::core::state::namespace::Namespace;
 
@@ -68,7 +68,7 @@ pub(crate) struct Allowances {
     pools: BTreeMap<(SessionId, PoolId), PoolReservation>,
     writers: BTreeMap<(SessionId, Ino), Writer>,
     /// The allowances of earlier leaders have been recalled.
-    is_inherited: bool,
+    pub(super) is_inherited: bool,
 }
 
 fn allocated_bytes(ns: &Namespace, ino: Ino) -> u64 {
@@ -264,23 +264,20 @@ impl Allowances {
         self.recall(cx, &short, None);
     }
 
-    pub(super) fn is_inherited(&self) -> bool {
-        self.is_inherited
-    }
-
     /// Recalls the allowances of earlier leaders, once per term.
     ///
     /// # Errors
     /// `Recalling` while their holders may still be reconnecting.
     pub(super) fn inherit(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        if !self.is_inherited {
-            if cx.coherence.may_have_old_leases(cx.state, cx.now.mono) {
-                return Err(Status::Recalling);
-            }
-            self.is_inherited = true;
-            if !cx.state.ns.quotas.is_empty() {
-                self.announce_quotas(cx);
-            }
+        if self.is_inherited {
+            return Ok(());
+        }
+        if cx.coherence.may_have_old_leases(cx.state, cx.now.mono) {
+            return Err(Status::Recalling);
+        }
+        self.is_inherited = true;
+        if !cx.state.ns.quotas.is_empty() {
+            self.announce_quotas(cx);
         }
         Ok(())
     }
@@ -346,8 +343,7 @@ impl Fs {
         self.allowances.set_reservation(cx, holder, uncommitted);
         let needed = uncommitted.saturating_add(request.bytes);
         let bytes = subjects.iter().map(|subject| (*subject, needed)).collect();
-        let demand =
-            Demand { requester: Requester::Client(session, Op::Reserve), bytes, sources: Vec::new() };
+        let demand = Demand::new(Requester::Client(session, Op::Reserve), bytes);
         let free = self.make_room(cx, &demand, Some(holder))?;
         // Shares shrink with the number of holders, so that all of them together leave most of the room free.
         let holders = match holder {
@@ -388,29 +384,22 @@ impl Fs {
         let has_allowance = self.allowances.writers.contains_key(&(session, ino));
         let slack = if has_allowance { u64::from(ns.chunk_size().bytes()) } else { 0 };
         let bytes = ns.byte_quotas(ino).map(|(subject, _)| (subject, 1)).collect();
-        let demand =
-            Demand { requester: Requester::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
-        self.recounts.check_counted(cx, &demand, slack)
+        self.recounts.check_counted(cx, &Demand::new(Requester::Client(session, Op::MapWrite), bytes), slack)
     }
 }
 
 impl Core {
     pub(crate) fn reserve(&mut self, client: &Client, request: Reserve) -> Result<(), Status> {
         let reserved = self.fs_decide(|fs, cx| fs.allowance_for(cx, client.session, request))?;
-        self.reply(client.caller, &reserved);
-        Ok(())
+        self.respond(client.caller, &reserved)
     }
 
-    pub(crate) fn return_allowances(
-        &mut self,
-        client: &Client,
-        request: &ReturnAllowances,
-    ) -> Result<(), Status> {
+    pub(crate) fn return_allowances(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+        let request: ReturnAllowances = decode(body)?;
         self.check_session_exists(client.session)?;
         self.fs.allowances.note_returned(client.session, &request.pools);
         self.fs.recounts.note_flushed(client.session, &request.flushed);
-        self.reply(client.caller, &Done {});
-        Ok(())
+        self.respond(client.caller, &Done {})
     }
 }
 

@@ -25,12 +25,8 @@ pub(super) fn lane_locations(cx: &Context<'_>, capability: &Capability, meta: &C
         let learner = Member { server, boot: servers.get(server)?.boot? };
         let capability = capability.sealed(mac_for(cx, capability, learner, holder)?);
         let serves = meta.learners.contains(&server) && servers.is_up(server, cx.now.mono);
-        (serves && grant.kind == GrantKind::Read).then_some(LanePlace {
-            lane,
-            learner,
-            capability,
-            grant: grant.id,
-        })
+        let place = LanePlace { lane, learner, capability, grant: grant.id };
+        (serves && grant.kind == GrantKind::Read).then_some(place)
     };
     cx.replication.backfills().lanes(capability.chunk).filter_map(locate).collect()
 }
@@ -46,10 +42,8 @@ pub(super) fn stripe_location(
     let fragment = |(fragment, state): (&Option<Fragment>, &PieceState)| {
         let (chunk, member) = (fragment.as_ref()?.id, state.member()?);
         let capability = Capability { chunk, version: FRAGMENT_VERSION, ..place.capability };
-        Some(FragmentPlace {
-            member,
-            capability: capability.sealed(mac_for(cx, &capability, member, holder)?),
-        })
+        let capability = capability.sealed(mac_for(cx, &capability, member, holder)?);
+        Some(FragmentPlace { member, capability })
     };
     let fragments = stripe.fragments.iter().zip(&health.fragments).map(fragment).collect();
     StripePlace { shape: stripe.shape, fragments, is_lost: health.is_lost() }

@@ -25,10 +25,8 @@ const AHEAD_MIN_MS: u64 = 1_000;
 /// How a commit is served.
 enum Plan {
     /// The commit changes nothing. With `durable`, the reply waits for the log.
-    Reply {
-        attr: Attr,
-        durable: bool,
-    },
+    Reply { attr: Attr, durable: bool },
+    /// It grows the file by a hole.
     Size(ops::Commit),
     /// With the record that follows if the sync covers less than the file.
     Data(CommitFile, Option<DurabilityCommand>),
@@ -56,21 +54,8 @@ fn is_synced(state: &State, chunk: ChunkId) -> bool {
 
 impl Fs {
     fn plan_commit(&mut self, cx: &Context<'_>, session: SessionId, request: Commit) -> Result<Plan, Status> {
-        let Commit {
-            ino,
-            size_epoch,
-            size_at_least,
-            mtime,
-            atime,
-            synced,
-            durable,
-            unused,
-            set,
-            hole,
-            synced_size,
-            skips_first: _,
-            released: _,
-        } = request;
+        let Commit { ino, size_epoch, size_at_least, mtime, atime, set, hole, .. } = request;
+        let Commit { synced, synced_size, unused, durable, .. } = request;
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
             return Ok(Plan::Reply { attr: cx.state.ns.getattr(ino)?, durable: false });
@@ -158,13 +143,7 @@ impl Core {
     fn grow_past_first_chunk(&mut self, commit: &ops::Commit) -> Result<(), Status> {
         let (end, attr) = (u64::from(self.state.ns.chunk_size().bytes()), self.state.ns.getattr(commit.ino)?);
         if attr.size < end && commit.size_at_least > Some(end) {
-            let hole = ops::Commit {
-                size_at_least: Some(end),
-                mtime: None,
-                atime: None,
-                now: attr.ctime,
-                ..commit.clone()
-            };
+            let hole = ops::Commit::of_size(commit.ino, commit.size_epoch, Some(end), attr.ctime);
             self.propose(None, Command::Ns(NsCommand::Commit(hole)), Then::Nothing)?;
         }
         Ok(())

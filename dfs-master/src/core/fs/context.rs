@@ -47,47 +47,32 @@ impl Context<'_> {
     }
 }
 
+/// Builds a context from single fields of the core, so that its `fs` can still be borrowed mutably.
+macro_rules! context {
+    ($core:ident) => {
+        Context {
+            state: &$core.state,
+            replication: &$core.replication,
+            coherence: &$core.coherence,
+            cluster: &$core.cluster,
+            engine: &$core.engine,
+            config: &$core.config,
+            started: $core.started,
+            now: $core.now,
+            actions: Vec::new(),
+        }
+    };
+}
+
 impl Core {
     /// Returns the context for a decision that changes nothing.
     pub(crate) fn fs_context(&self) -> Context<'_> {
-        let Core {
-            ref state,
-            ref replication,
-            ref coherence,
-            ref cluster,
-            ref engine,
-            ref config,
-            started,
-            now,
-            ..
-        } = *self;
-        Context { state, replication, coherence, cluster, engine, config, started, now, actions: Vec::new() }
+        context!(self)
     }
 
     /// Runs a decision, and performs its actions in order, even if it returns an error.
     pub(crate) fn fs_decide<T>(&mut self, decision: impl FnOnce(&mut Fs, &mut Context<'_>) -> T) -> T {
-        let Core {
-            ref state,
-            ref replication,
-            ref coherence,
-            ref cluster,
-            ref engine,
-            ref config,
-            started,
-            now,
-            ..
-        } = *self;
-        let mut cx = Context {
-            state,
-            replication,
-            coherence,
-            cluster,
-            engine,
-            config,
-            started,
-            now,
-            actions: Vec::new(),
-        };
+        let mut cx = context!(self);
         let result = decision(&mut self.fs, &mut cx);
         for action in cx.actions {
             match action {

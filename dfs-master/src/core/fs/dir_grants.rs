@@ -29,13 +29,6 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 const BEHIND_MAX_S: i64 = 3600;
 const AHEAD_MAX_S: i64 = 60;
 
-/// How a batch of queued changes is served.
-enum Batch {
-    Steps(Vec<Step>),
-    /// The batch gets this result without a log record.
-    Unlogged(CommandResult),
-}
-
 fn terms_of(
     cx: &Context<'_>,
     dir: Ino,
@@ -64,23 +57,14 @@ fn terms_of(
     }
 }
 
-fn batch_of(cx: &Context<'_>, session: SessionId, request: ApplyChanges) -> Result<Batch, Status> {
-    let makes_dirs =
-        request.changes.iter().any(|it| matches!(it.change, Change::Create { kind: FileKind::Dir, .. }));
-    if request.changes.len() > CHANGES_MAX
-        || (makes_dirs && cx.state.dir_grants.count(session) > DIR_GRANTS_MAX)
-    {
-        return Err(Status::TooBig);
-    }
-    if !cx.config.directory_grants && !cx.state.dir_grants.is_used() {
-        // A client returns a grant after any error of its request. A record for that would raise the log's format.
-        let mut changes = (0..).zip(&request.changes);
-        let refused = changes.find(|(_, it)| !matches!(it.change, Change::Return { .. }));
-        let refused = refused.map(|(nth, _)| (nth, Status::NotPermitted));
-        return Ok(Batch::Unlogged(CommandResult::Applied { refused }));
-    }
-    let steps = request.changes.into_iter().map(|change| step_of(cx, session, change));
-    steps.collect::<Result<_, _>>().map(Batch::Steps)
+/// Returns the result of a batch that needs no log record, because the cluster has never had a directory grant.
+///
+/// A client returns a grant after any error of its request. A record for that would raise the log's format.
+fn unlogged_result(cx: &Context<'_>, request: &ApplyChanges) -> Option<CommandResult> {
+    (!cx.config.directory_grants && !cx.state.dir_grants.is_used()).then(|| {
+        let refused = (0..).zip(&request.changes).find(|(_, it)| !matches!(it.change, Change::Return { .. }));
+        CommandResult::Applied { refused: refused.map(|(nth, _)| (nth, Status::NotPermitted)) }
+    })
 }
 
 /// Converts a queued change. Checks only the session's open files; the rest is checked when the step is applied.
@@ -91,10 +75,7 @@ fn step_of(
 ) -> Result<Step, Status> {
     let (wall, by, grants) = (cx.now.wall, By::from(&creds), cx.coherence.grants());
     let now = Timespec { sec: at.sec.clamp(wall.sec - BEHIND_MAX_S, wall.sec + AHEAD_MAX_S), ..at };
-    let check_writer = |ino| {
-        let writes = grants.is_open(ino, session, true) || grants.has_write_grant(ino, session);
-        if writes { Ok(()) } else { Err(Status::BadHandle) }
-    };
+    let check_writer = |ino| if grants.may_write(ino, session) { Ok(()) } else { Err(Status::BadHandle) };
     Ok(match change {
         Change::Create { ino, parent, name, kind, mode, target } => {
             check_writer(ino)?;
@@ -162,34 +143,26 @@ impl Core {
             || !self.may_lease(session)
             || self.is_cached_by_others(dir, session)
         {
-            self.reply(client.caller, &None::<DirGranted>);
-            return Ok(());
+            return self.respond(client.caller, &None::<DirGranted>);
         }
         let command = Command::Dirs(DirCommand::Grant { session, dir });
         self.propose(None, command, Then::DirGranted(*client, dir))?;
-        self.fs.recalls.note_proposed(dir, session);
+        self.fs.recalls.proposed.insert((dir, session));
         Ok(())
     }
 
     fn is_cached_by_others(&self, dir: Ino, session: SessionId) -> bool {
-        let leases = self.coherence.leases();
+        let (leases, busy_dirs) = (self.coherence.leases(), self.coherence.busy_dirs());
         leases.is_held_by_other(dir, session)
             || self.has_other_dir_lease(dir, session)
-            || self
-                .coherence
-                .busy_dirs()
-                .holders(dir, self.now.mono)
-                .any(|it| it != session && leases.is_listening(it))
+            || busy_dirs.holders(dir, self.now.mono).any(|it| it != session && leases.is_listening(it))
     }
 
     /// Replies to a request for a grant whose record was applied.
     pub(crate) fn dir_granted(&mut self, client: &Client, dir: Ino, answer: &CommandResult) {
-        self.fs.recalls.note_applied(dir, client.session);
-        let is_connected = self
-            .coherence
-            .sessions()
-            .get(client.session)
-            .is_some_and(|live| live.conn == Some(client.caller.conn));
+        self.fs.recalls.proposed.remove(&(dir, client.session));
+        let live = self.coherence.sessions().get(client.session);
+        let is_connected = live.is_some_and(|live| live.conn == Some(client.caller.conn));
         // A record that was proposed earlier may have given another client a lease. The client returns the grant after any error.
         if *answer != CommandResult::Done || !is_connected || self.is_cached_by_others(dir, client.session) {
             return self.fail(client.caller, Status::Busy);
@@ -201,28 +174,28 @@ impl Core {
                 let note = self.replication.backref_of(&self.state, dir);
                 let cx = self.fs_context();
                 let terms = terms_of(&cx, dir, self.fs.staging.class_of(&cx, dir), self.space(), note);
-                let granted = DirGranted { terms, view };
-                self.reply(client.caller, &Some(granted));
+                self.reply(client.caller, &Some(DirGranted { terms, view }));
             }
             Err(status) => self.fail(client.caller, status),
         }
     }
 
     pub(crate) fn apply_changes(&mut self, client: &Client, request: ApplyChanges) -> Result<(), Status> {
-        let session = client.session;
-        let steps = match batch_of(&self.fs_context(), session, request)? {
-            Batch::Steps(steps) => steps,
-            Batch::Unlogged(result) => {
-                self.changes_applied(client.caller, &result);
-                return Ok(());
-            }
-        };
-        self.propose(
-            client.origin,
-            Command::Dirs(DirCommand::Batch { session, steps }),
-            Then::Changes(client.caller),
-        )?;
-        Ok(())
+        let (session, cx) = (client.session, self.fs_context());
+        let makes_dirs =
+            request.changes.iter().any(|it| matches!(it.change, Change::Create { kind: FileKind::Dir, .. }));
+        if request.changes.len() > CHANGES_MAX
+            || (makes_dirs && cx.state.dir_grants.count(session) > DIR_GRANTS_MAX)
+        {
+            return Err(Status::TooBig);
+        }
+        if let Some(result) = unlogged_result(&cx, &request) {
+            self.changes_applied(client.caller, &result);
+            return Ok(());
+        }
+        let steps = request.changes.into_iter().map(|change| step_of(&cx, session, change));
+        let batch = DirCommand::Batch { session, steps: steps.collect::<Result<_, _>>()? };
+        self.propose(client.origin, Command::Dirs(batch), Then::Changes(client.caller)).map(drop)
     }
 
     /// Updates the leader's state for the steps of a batch that were applied.

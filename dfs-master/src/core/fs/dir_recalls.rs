@@ -26,7 +26,7 @@ const RECALL_EVERY_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct DirRecalls {
     /// Grants whose records are not applied yet. They already exclude other clients.
-    proposed: BTreeSet<(Ino, SessionId)>,
+    pub(super) proposed: BTreeSet<(Ino, SessionId)>,
     /// When each directory was last recalled from each session.
     recalled: BTreeMap<(Ino, SessionId), Micros>,
     withheld_trees: BTreeMap<Ino, Micros>,
@@ -35,28 +35,14 @@ pub(crate) struct DirRecalls {
 }
 
 impl DirRecalls {
-    pub(super) fn note_proposed(&mut self, dir: Ino, session: SessionId) {
-        self.proposed.insert((dir, session));
-    }
-
-    pub(super) fn note_applied(&mut self, dir: Ino, session: SessionId) {
-        self.proposed.remove(&(dir, session));
-    }
-
-    fn take_due(&mut self) -> bool {
-        std::mem::take(&mut self.is_due)
-    }
-
     fn expire(&mut self, now: Micros) {
         self.recalled.retain(|_, last| now.ms_since(*last) < WITHHELD_MS);
         self.withheld_trees.retain(|_, until| now < *until);
     }
 
     fn proposer(&self, dir: Ino) -> Option<SessionId> {
-        self.proposed
-            .range((dir, SessionId(0))..=(dir, SessionId(u64::MAX)))
-            .next()
-            .map(|(_, session)| *session)
+        let mut proposed = self.proposed.range((dir, SessionId(0))..=(dir, SessionId(u64::MAX)));
+        proposed.next().map(|(_, session)| *session)
     }
 
     fn has_no_dir_grants(&self, cx: &Context<'_>) -> bool {
@@ -182,12 +168,12 @@ impl DirRecalls {
 impl Core {
     /// Serves the parked requests again after a grant has ended. Returns whether there were any.
     pub(crate) fn serve_parked(&mut self) -> bool {
-        if !self.fs.recalls.take_due() || !self.engine.waiting().has(Reason::DirRecall) {
+        if !std::mem::take(&mut self.fs.recalls.is_due) || !self.engine.waiting().has(Reason::DirRecall) {
             return false;
         }
         for Waiter { request, since, .. } in self.engine.waiting().take(Reason::DirRecall, |_| true) {
             let arrivals = self.engine.waiting().arrivals();
-            self.request(request.caller, request.rid, request.done, &request.body);
+            self.route(&request);
             self.engine.waiting().backdate_recalls(arrivals, since);
         }
         true

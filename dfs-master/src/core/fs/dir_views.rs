@@ -3,7 +3,7 @@
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{
     Attr, Child, ChunkPlace, Cover, DirEntry, DirView, FileKind, LEASED_FILE_MAX, LeaseDir, Listing,
-    READDIR_MAX, XattrSummary,
+    READDIR_MAX, Readdir, XattrSummary,
 };
 use dfs_proto::security::Squash;
 use dfs_proto::status::Status;
@@ -44,14 +44,8 @@ fn may(cx: &Context<'_>, client: &Client, ino: Ino, rights: u16) -> bool {
 
 /// Lists a directory. Omits the attributes that a client may have changed unseen, and those of busy directories. The caller
 /// requests them singly.
-pub(super) fn listing_for(
-    cx: &Context<'_>,
-    client: &Client,
-    dir: Ino,
-    cookie: u64,
-    max: u32,
-    plus: bool,
-) -> Result<Listing, Status> {
+pub(super) fn listing_for(cx: &Context<'_>, client: &Client, request: Readdir) -> Result<Listing, Status> {
+    let Readdir { dir, cookie, max, plus } = request;
     let mut listing = cx.state.ns.readdir(dir, cookie, max.min(READDIR_MAX), plus)?;
     if cx.engine.link(client.caller.conn).is_some_and(|link| link.root == dir) {
         listing.parent = dir;
@@ -131,14 +125,8 @@ impl Core {
     ) -> Result<DirView, Status> {
         let session = client.session;
         let max = if may(&self.fs_context(), client, dir, READ) { max } else { 0 };
-        let Listing { parent, entries, end } = listing_for(
-            &self.fs_context(),
-            client,
-            dir,
-            if max == 0 { u64::MAX } else { cookie },
-            max,
-            true,
-        )?;
+        let request = Readdir { dir, cookie: if max == 0 { u64::MAX } else { cookie }, max, plus: true };
+        let Listing { parent, entries, end } = listing_for(&self.fs_context(), client, request)?;
         let (attr, mut summaries) = (self.state.ns.getattr(dir)?, Vec::new());
         let summary = is_leased.then(|| summarize(&self.state.ns, &attr, &mut summaries)).flatten();
         let children = entries

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Create, Link, MapWrite, Open, Publish, Rename};
-use dfs_proto::request::{DelayedOp, Op};
+use dfs_proto::request::DelayedOp;
 use dfs_proto::status::Status;
 
 use super::Fs;
 use crate::core::Core;
-use crate::core::engine::request::decode;
+use crate::core::engine::request::{Client, decode};
 use crate::core::state::State;
 use crate::core::state::namespace::Namespace;
 
@@ -35,13 +35,8 @@ impl Fs {
     }
 
     /// Fails with `Recovering` if the request would add a writer to the frozen tree.
-    pub(crate) fn check_freeze(
-        &self,
-        state: &State,
-        session: SessionId,
-        op: Op,
-        body: &[u8],
-    ) -> Result<(), Status> {
+    pub(crate) fn check_freeze(&self, state: &State, client: &Client, body: &[u8]) -> Result<(), Status> {
+        let (op, session) = (client.caller.op, client.session);
         let Some(Freeze { root, blocks_writes }) = self.freeze else { return Ok(()) };
         let Some(op) = DelayedOp::of(op) else { return Ok(()) };
         let inside = |ino| state.ns.is_below(root, ino);

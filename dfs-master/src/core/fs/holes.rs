@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum, SessionId};
-use dfs_proto::meta::{DROP_MAX, DropHoles, GrantKind, HoleChunk};
+use dfs_proto::meta::{DROP_MAX, DropHoles, HoleChunk};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -48,7 +48,7 @@ impl Core {
         }
         self.state.ns.getattr(*ino)?;
         let grants = self.coherence.grants();
-        let alone = (grants.held(*ino, client.session).kind == GrantKind::Write
+        let alone = (grants.has_write_grant(*ino, client.session)
             && !grants.is_open_by_other_writer(*ino, client.session))
             || planted!(DropBesideOthers);
         let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
@@ -77,7 +77,7 @@ impl Core {
                 && self.replicas().is_new(chunk, &meta)
                 && self.state.is_committed(chunk, &meta)
                 // The holder of a write grant would have committed a skipped chunk as a hole.
-                && (!self.state.durability.is_unsynced(chunk) || grants.held(ino, session).kind != GrantKind::Write)
+&& (!self.state.durability.is_unsynced(chunk) || !grants.has_write_grant(ino, session))
             {
                 self.replication.finalizer_mut().schedule_now(chunk, self.now.mono);
             }
@@ -94,10 +94,7 @@ impl Core {
         };
         for Waiter { request, wait, .. } in self.engine.waiting().take(Reason::Holes, is_finished) {
             let Wait::Holes { ino, .. } = wait else { continue };
-            match self.state.ns.getattr(ino) {
-                Ok(attr) => self.reply(request.caller, &attr),
-                Err(status) => self.fail(request.caller, status),
-            }
+            self.reply_or_fail(request.caller, self.state.ns.getattr(ino));
         }
     }
 

@@ -52,7 +52,6 @@ impl Core {
         }
         let names: Option<_> =
             chain.windows(2).map(|step| self.replication.name_in(&self.state, step[0], step[1])).collect();
-        self.reply(client.caller, &InodePath { names: names.ok_or(Status::NotFound)? });
-        Ok(())
+        self.respond(client.caller, &InodePath { names: names.ok_or(Status::NotFound)? })
     }
 }

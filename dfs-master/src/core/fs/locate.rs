@@ -5,9 +5,7 @@
 
 use dfs_proto::chunk::Member;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, OpenNum, ServerNum, SessionId};
-use dfs_proto::meta::{
-    ChunkPlace, GrantKind, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap,
-};
+use dfs_proto::meta::{ChunkPlace, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -35,8 +33,7 @@ fn chunk_to_write(
     request: &MapWrite,
 ) -> Result<Option<ChunkId>, Status> {
     let MapWrite { ino, index, only, .. } = *request;
-    let grant = cx.coherence.grants().held(ino, session);
-    if !cx.coherence.grants().is_open(ino, session, true) && grant.kind != GrantKind::Write {
+    if !cx.coherence.grants().may_write(ino, session) {
         cx.state.ns.getattr(ino)?;
         return Err(Status::BadHandle);
     }
@@ -142,8 +139,7 @@ impl Core {
                 self.recover_on_demand(chunk, &meta);
             }
         }
-        self.reply(client.caller, &OpenChunkList { chunks, next });
-        Ok(())
+        self.respond(client.caller, &OpenChunkList { chunks, next })
     }
 
     pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
@@ -203,8 +199,7 @@ impl Core {
                 let before = servers_before(&self.state, ino, index)?;
                 let chunk = self.new_chunk(ino, &before)?;
                 let then = Then::WriteLocation { caller: client.caller, session, ino, index, only };
-                self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
-                Ok(())
+                self.propose(client.origin, Command::Allocate { ino, index, chunk }, then).map(drop)
             }
         }
     }
@@ -301,8 +296,7 @@ impl Core {
             }
             let open_num = OpenNum(meta.open_num.0 + 1);
             let then = Then::WriteLocation { caller, session, ino, index: at, only };
-            self.propose(None, Command::Reopen { chunk, open_num }, then)?;
-            return Ok(());
+            return self.propose(None, Command::Reopen { chunk, open_num }, then).map(drop);
         }
         let place = self.write_location(session, chunk)?;
         let after = self.after_write_epoch(chunk);
@@ -375,11 +369,8 @@ impl Core {
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.layout.replicas().len() {
             self.recover_on_demand(chunk, &meta);
-            return Err(if self.replicas().is_lost(chunk, &meta) {
-                Status::DiskFailed
-            } else {
-                Status::Recovering
-            });
+            let is_lost = self.replicas().is_lost(chunk, &meta);
+            return Err(if is_lost { Status::DiskFailed } else { Status::Recovering });
         }
         if members.len() < self.state.min_write(&meta) {
             return Err(self.repair_on_demand(chunk, &meta));
@@ -408,14 +399,10 @@ impl Core {
 
     /// Returns the members that serve now, each with its confirmed incarnation. The primary is first if it serves.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
-        let states = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
-            let state = self.replicas().member_state(chunk, meta, at, server);
-            (server, state)
-        });
-        let serving = states.filter_map(|(server, state)| match state {
+        let serving = |(at, server)| match self.replicas().member_state(chunk, meta, at, server) {
             MemberState::Serving(boot) => Some(Member { server, boot }),
             MemberState::Waiting | MemberState::Unconfirmed | MemberState::Gone => None,
-        });
-        serving.collect()
+        };
+        meta.layout.replicas().iter().enumerate().filter_map(serving).collect()
     }
 }

@@ -77,11 +77,8 @@ pub(super) fn remover_in(
     let ns = &cx.state.ns;
     let remover = remover.filter(|_| ns.retention(parent) > 0)?;
     let is_in_parent = |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
-    Some(if open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
-        remover.with_open_file(has_listed)
-    } else {
-        remover
-    })
+    let has_open_file = open.iter().take(OPEN_FILES_MAX).any(is_in_parent);
+    Some(if has_open_file { remover.with_open_file(has_listed) } else { remover })
 }
 
 impl Core {
@@ -95,7 +92,7 @@ impl Core {
             {
                 Err(Status::NotFound)
             }
-            Some(command) => self.change(client, command),
+            Some(command) => self.change_by(client, command, None),
             None => self.name_read(client, body, WriterSize::NotQueried),
         }
     }
@@ -129,11 +126,7 @@ impl Core {
         }
     }
 
-    /// Checks a change of the namespace and proposes it.
-    pub(crate) fn change(&mut self, client: &Client, command: NsCommand) -> Result<(), Status> {
-        self.change_by(client, command, None)
-    }
-
+    /// Checks a change of the namespace and proposes it. `remover` is recorded in the trash.
     pub(super) fn change_by(
         &mut self,
         client: &Client,
@@ -149,8 +142,7 @@ impl Core {
             Some(remover) => Command::Remove { command, remover },
             None => Command::Ns(command),
         };
-        self.propose(client.origin, command, Then::Reply(caller))?;
-        Ok(())
+        self.propose(client.origin, command, Then::Reply(caller)).map(drop)
     }
 
     /// Serves a read of names or attributes. `size` is the result of a size query to the file's writer.
@@ -176,27 +168,20 @@ impl Core {
                     self.offer_grant(ino, client.session);
                 }
             }
-            Op::Readlink => {
-                let meta::Readlink { ino } = decode(body)?;
-                let target = ns.readlink(ino)?;
-                self.reply(caller, &target);
-            }
+            Op::Readlink => self.reply(caller, &self.state.ns.readlink(decode::<meta::Readlink>(body)?.ino)?),
             Op::Readdir => {
-                let meta::Readdir { dir, cookie, max, plus } = decode(body)?;
-                let listing = listing_for(&self.fs_context(), client, dir, cookie, max, plus)?;
+                let request @ meta::Readdir { dir, .. } = decode(body)?;
+                let listing = listing_for(&self.fs_context(), client, request)?;
                 let with_attrs =
                     listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
                 self.reply_with_listing(client, &listing, dir, with_attrs);
             }
             Op::Getxattr => {
                 let meta::Getxattr { ino, name } = decode(body)?;
-                let value = ns.getxattr(ino, &name)?;
-                self.reply(caller, &value);
+                self.reply(caller, &self.state.ns.getxattr(ino, &name)?);
             }
             Op::Listxattr => {
-                let meta::Listxattr { ino } = decode(body)?;
-                let names = ns.listxattr(ino)?;
-                self.reply(caller, &names);
+                self.reply(caller, &self.state.ns.listxattr(decode::<meta::Listxattr>(body)?.ino)?)
             }
             Op::Statfs | Op::StatfsAt => {
                 if self.may_have_more_space() {
@@ -206,8 +191,7 @@ impl Core {
                     Op::StatfsAt => decode::<StatfsAt>(body)?.ino,
                     _ => self.engine.link(caller.conn).map_or(Ino::ROOT, |link| link.root),
                 };
-                let stats = limit_stats(&self.state.ns, self.statfs(), ino);
-                self.reply(caller, &stats);
+                self.reply(caller, &limit_stats(&self.state.ns, self.statfs(), ino));
             }
             _ => return Err(Status::UnknownOp),
         }

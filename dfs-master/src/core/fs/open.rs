@@ -6,16 +6,17 @@
 
 mod staged;
 
-use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
-use dfs_proto::meta::{self, Access, Created, FileKind, Grant, GrantKind, InodeFlags, Opened};
+use dfs_proto::ids::{Handle, Ino, SessionId};
+use dfs_proto::meta::{self, Access, Created, Creds, FileKind, GrantKind, InodeFlags, Opened};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use super::allowances::quota_hints;
 use super::context::Context;
 use super::dir_views::short_summary;
+use crate::core::coherence::grants::NO_GRANT;
 use crate::core::dispatch::continuations::Then;
-use crate::core::engine::request::{Caller, Client};
+use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::replication::finalize::abandoned::GrantReadiness;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, CommandResult, Origin};
@@ -30,8 +31,8 @@ pub(crate) struct OpenFlow {
     session: SessionId,
     origin: Option<Origin>,
     handle: Handle,
-    access: Access,
-    by: By,
+    pub(crate) access: Access,
+    pub(super) by: By,
     /// The file has yet to be truncated.
     truncate: bool,
     /// No allocation for index 0 is to be attempted any more.
@@ -46,25 +47,24 @@ pub(crate) struct OpenFlow {
     is_batch: bool,
 }
 
-/// The step that follows a record of an open.
-enum Next {
-    /// Another request has created the file, so it needs the checks of an existing one.
-    Check(Ino),
-    Continue(Ino),
+impl From<OpenFlow> for Then {
+    fn from(flow: OpenFlow) -> Then {
+        Then::Open(Box::new(flow))
+    }
 }
 
 impl OpenFlow {
-    pub(crate) fn of_open(client: &Client, request: &meta::Open) -> OpenFlow {
+    fn new(client: &Client, handle: Handle, access: Access, creds: &Creds) -> OpenFlow {
         OpenFlow {
             caller: client.caller,
             session: client.session,
             origin: client.origin,
-            handle: request.handle,
-            access: request.access,
-            by: By::from(&request.creds),
-            truncate: request.truncate,
+            handle,
+            access,
+            by: By::from(creds),
+            truncate: false,
             allocated: false,
-            ino: Some(request.ino),
+            ino: None,
             create: None,
             created: false,
             staged_in: None,
@@ -72,57 +72,34 @@ impl OpenFlow {
         }
     }
 
+    pub(crate) fn of_open(client: &Client, request: &meta::Open) -> OpenFlow {
+        let flow = OpenFlow::new(client, request.handle, request.access, &request.creds);
+        OpenFlow { truncate: request.truncate, ino: Some(request.ino), ..flow }
+    }
+
     pub(crate) fn of_create(client: &Client, request: &meta::Create) -> OpenFlow {
-        OpenFlow {
-            caller: client.caller,
-            session: client.session,
-            origin: client.origin,
-            handle: request.handle,
-            access: request.access,
-            by: By::from(&request.creds),
-            truncate: request.truncate,
-            allocated: false,
-            ino: None,
-            create: Some(request.clone()),
-            created: false,
-            staged_in: None,
-            is_batch: false,
-        }
+        let flow = OpenFlow::new(client, request.handle, request.access, &request.creds);
+        OpenFlow { truncate: request.truncate, create: Some(request.clone()), ..flow }
     }
 
     pub(crate) fn of_unnamed(client: &Client, request: &meta::CreateUnnamed) -> OpenFlow {
-        let meta::CreateUnnamed { parent, handle, access, creds, .. } = request.clone();
-        let open = meta::Open { ino: parent, handle, access, truncate: false, creds };
         // No chunk is allocated: during a second record, the orphan would have no handle and could be freed.
-        OpenFlow { allocated: true, ino: None, ..OpenFlow::of_open(client, &open) }
+        OpenFlow { allocated: true, ..OpenFlow::new(client, request.handle, request.access, &request.creds) }
     }
 
     pub(crate) fn of_staged(client: &Client, request: &meta::CreateStaged) -> OpenFlow {
-        let meta::CreateStaged { parent, mode, handle, creds, .. } = request.clone();
-        let access = Access { read: true, write: true };
-        let flow = OpenFlow::of_unnamed(client, &meta::CreateUnnamed { parent, mode, handle, access, creds });
-        OpenFlow { staged_in: request.queued.map(|_| parent), is_batch: request.count.is_some(), ..flow }
+        let flow = OpenFlow::new(client, request.handle, Access { read: true, write: true }, &request.creds);
+        let staged_in = request.queued.map(|_| request.parent);
+        OpenFlow { allocated: true, staged_in, is_batch: request.count.is_some(), ..flow }
     }
 
     pub(crate) fn writes(&self) -> bool {
         self.access.write || self.truncate
     }
 
-    fn caller(&self) -> Caller {
-        self.caller
-    }
-
-    pub(crate) fn access(&self) -> Access {
-        self.access
-    }
-
-    pub(crate) fn by(&self) -> &By {
-        &self.by
-    }
-
     fn rights(&self) -> u16 {
         let read = if self.access.read { namespace::READ } else { 0 };
-        let write = if self.access.write || self.truncate { namespace::WRITE } else { 0 };
+        let write = if self.writes() { namespace::WRITE } else { 0 };
         read | write
     }
 
@@ -165,42 +142,27 @@ impl OpenFlow {
         Ok(())
     }
 
-    /// Takes the result of an applied record, and returns the next step.
-    fn advance(&mut self, ns: &Namespace, answer: &CommandResult) -> Result<Next, Status> {
-        let found = match (answer, &self.create) {
-            // Another request created the file between the check and the record.
-            (CommandResult::Failed(Status::Exists), Some(create)) if !create.exclusive && !self.created => {
-                ns.child(create.parent, &create.name).map(|(ino, _)| ino)
-            }
-            _ => None,
-        };
-        match (answer, found) {
-            (_, Some(ino)) => Ok(Next::Check(ino)),
-            (CommandResult::Failed(status), None) => Err(*status),
-            (CommandResult::Created(attr), None) => {
+    /// Returns the file that another request has created between this one's check and its record. It needs the checks of an
+    /// existing file.
+    fn created_by_other(&self, ns: &Namespace, answer: &CommandResult) -> Option<Ino> {
+        let create = self.create.as_ref().filter(|create| !create.exclusive && !self.created)?;
+        let CommandResult::Failed(Status::Exists) = answer else { return None };
+        ns.child(create.parent, &create.name).map(|(ino, _)| ino)
+    }
+
+    /// Takes the result of an applied record, and returns the file with which the open continues.
+    fn advance(&mut self, answer: &CommandResult) -> Result<Ino, Status> {
+        match answer {
+            CommandResult::Failed(status) => return Err(*status),
+            CommandResult::Created(attr) => {
                 (self.created, self.truncate, self.allocated) = (true, false, true);
                 self.ino = Some(attr.ino);
-                Ok(Next::Continue(attr.ino))
             }
             // The file was truncated or created without a name, now or by an earlier attempt.
-            (CommandResult::Attr(attr), None) => {
-                self.truncate = false;
-                self.ino = Some(attr.ino);
-                Ok(Next::Continue(attr.ino))
-            }
-            (
-                CommandResult::Done
-                | CommandResult::Placed(_)
-                | CommandResult::Removed(_)
-                | CommandResult::Renamed(_)
-                | CommandResult::Session(_)
-                | CommandResult::Server(_)
-                | CommandResult::Applied { .. }
-                | CommandResult::Staged(_)
-                | CommandResult::Intended,
-                None,
-            ) => self.ino.map(Next::Continue).ok_or(Status::Stale),
+            CommandResult::Attr(attr) => (self.truncate, self.ino) = (false, Some(attr.ino)),
+            _ => {}
         }
+        self.ino.ok_or(Status::Stale)
     }
 }
 
@@ -215,39 +177,31 @@ impl Core {
 
     pub(crate) fn create(&mut self, client: &Client, request: &meta::Create) -> Result<(), Status> {
         let mut flow = OpenFlow::of_create(client, request);
-        match self.state.ns.child(request.parent, &request.name) {
-            Some((ino, _)) if !request.exclusive => {
-                // A user without search permission must not learn the directory's contents.
-                self.state.ns.access(request.parent, namespace::SEARCH, &flow.by)?;
-                self.open_existing(flow, ino)
-            }
-            Some(_) | None => {
-                let meta::Create { parent, name, mode, umasked, .. } = request.clone();
-                let mode = self.state.ns.new_mode(parent, mode, umasked);
-                let create = ops::Create { parent, name, mode, now: self.now.wall, by: flow.by.clone() };
-                let command = NsCommand::Create(create.clone());
-                self.state.ns.check(&command)?;
-                flow.caller.dirs[0] = request.parent;
-                // Without servers the file is still created, and its first write requests a chunk.
-                // The file inherits its directory's goal.
-                let first = if request.access.write { self.first_chunk(request.parent) } else { None };
-                self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
-                Ok(())
-            }
+        if let Some((ino, _)) = self.state.ns.child(request.parent, &request.name)
+            && !request.exclusive
+        {
+            // A user without search permission must not learn the directory's contents.
+            self.state.ns.access(request.parent, namespace::SEARCH, &flow.by)?;
+            return self.open_existing(flow, ino);
         }
+        let meta::Create { parent, name, mode, umasked, .. } = request.clone();
+        let mode = self.state.ns.new_mode(parent, mode, umasked);
+        let create = ops::Create { parent, name, mode, now: self.now.wall, by: flow.by.clone() };
+        self.state.ns.check(&NsCommand::Create(create.clone()))?;
+        flow.caller.dirs[0] = parent;
+        // Without servers the file is still created, and its first write requests a chunk.
+        // The file inherits its directory's goal.
+        let first = if request.access.write { self.first_chunk(parent) } else { None };
+        self.propose(client.origin, Command::Create { create, first }, flow.into()).map(drop)
     }
 
-    pub(crate) fn create_unnamed(
-        &mut self,
-        client: &Client,
-        request: &meta::CreateUnnamed,
-    ) -> Result<(), Status> {
-        let flow = OpenFlow::of_unnamed(client, request);
+    pub(crate) fn create_unnamed(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+        let request: meta::CreateUnnamed = decode(body)?;
+        let flow = OpenFlow::of_unnamed(client, &request);
         let (parent, mode, now, by) = (request.parent, request.mode, self.now.wall, flow.by.clone());
         let command = NsCommand::CreateUnnamed(ops::CreateUnnamed { parent, mode, now, by });
         self.state.ns.check(&command)?;
-        self.propose(client.origin, Command::Ns(command), Then::Open(Box::new(flow)))?;
-        Ok(())
+        self.propose(client.origin, Command::Ns(command), flow.into()).map(drop)
     }
 
     fn open_existing(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
@@ -262,13 +216,10 @@ impl Core {
     /// Continues an open after one of its records was applied.
     pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &CommandResult) {
         let caller = flow.caller;
-        if flow.is_batch {
-            return self.open_staged(flow, answer).unwrap_or_else(|status| self.fail(caller, status));
-        }
-        let result = match flow.advance(&self.state.ns, answer) {
-            Ok(Next::Check(ino)) => self.open_existing(flow, ino),
-            Ok(Next::Continue(ino)) => self.open_next(flow, ino),
-            Err(status) => Err(status),
+        let result = match flow.created_by_other(&self.state.ns, answer) {
+            _ if flow.is_batch => self.open_staged(flow, answer),
+            Some(ino) => self.open_existing(flow, ino),
+            None => flow.advance(answer).and_then(|ino| self.open_next(flow, ino)),
         };
         if let Err(status) = result {
             self.fail(caller, status);
@@ -278,7 +229,7 @@ impl Core {
     fn open_next(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
         self.check_session_exists(flow.session)?;
         let attr = self.state.ns.getattr(ino)?;
-        let writes = flow.access.write || flow.truncate;
+        let writes = flow.writes();
         if writes && self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
@@ -299,8 +250,7 @@ impl Core {
             let command = NsCommand::Truncate(ops::Truncate { ino, size: 0, now: self.now.wall, by });
             self.state.ns.check(&command)?;
             self.rewind_future_mtime(ino)?;
-            self.propose(flow.origin, Command::Ns(command), Then::Open(Box::new(flow)))?;
-            return Ok(());
+            return self.propose(flow.origin, Command::Ns(command), flow.into()).map(drop);
         }
         let empty = attr.size == 0 && self.state.ns.chunk_at(ino, ChunkIndex(0))?.is_none();
         if flow.access.write
@@ -310,18 +260,17 @@ impl Core {
         {
             flow.allocated = true;
             let command = Command::Allocate { ino, index: ChunkIndex(0), chunk };
-            self.propose(None, command, Then::Open(Box::new(flow)))?;
-            return Ok(());
+            return self.propose(None, command, flow.into()).map(drop);
         }
         if let Some(claim) = self.missing_claim(flow.session, ino).filter(|_| flow.access.write) {
             let conn = flow.caller.conn;
-            if self.propose(None, claim, Then::Open(Box::new(flow))).is_err() {
+            if self.propose(None, claim, flow.into()).is_err() {
                 // A refusal would make the client repeat a create or truncation that has taken effect under a new id.
                 self.engine.emit(Effect::CloseConn { conn });
             }
             return Ok(());
         }
-        let opened = self.finish_open(&flow, ino, attr, cache)?;
+        let opened = self.finish_open(&flow, attr, cache)?;
         if flow.create.is_some() {
             self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);
         } else {
@@ -369,14 +318,8 @@ impl Core {
         }
     }
 
-    fn finish_open(
-        &mut self,
-        flow: &OpenFlow,
-        ino: Ino,
-        attr: meta::Attr,
-        cache: bool,
-    ) -> Result<Opened, Status> {
-        let write = flow.access.write;
+    fn finish_open(&mut self, flow: &OpenFlow, attr: meta::Attr, cache: bool) -> Result<Opened, Status> {
+        let (ino, write) = (attr.ino, flow.access.write);
         assert!(!flow.truncate, "{ino} is opened before its truncation");
         assert!(
             !write || self.state.ns.intent(ino).is_none(),
@@ -407,11 +350,8 @@ impl Core {
             }
             None => None,
         };
-        let allowance = if write {
-            self.fs_decide(|fs, cx| fs.allowances.first_allowance(cx, ino, flow.session))
-        } else {
-            None
-        };
+        let allowance =
+            self.fs_decide(|fs, cx| write.then(|| fs.allowances.first_allowance(cx, ino, flow.session))?);
         let class =
             flow.staged_in.and_then(|dir| self.fs.staging.class_of_staged(&self.fs_context(), dir, &attr));
         let quotas = if write { quota_hints(&self.state, ino, class) } else { None };
@@ -428,19 +368,9 @@ impl Core {
             return Err(Status::Hold);
         }
         let attr = self.state.ns.getattr(ino)?;
-        self.state.ns.access(ino, flow.rights(), flow.by())?;
-        self.reply(
-            flow.caller(),
-            &Opened {
-                attr,
-                grant: Grant { id: GrantId(0), kind: GrantKind::None },
-                first: None,
-                allowance: None,
-                quotas: None,
-                xattrs: None,
-                was_taken_over: false,
-            },
-        );
-        Ok(())
+        self.state.ns.access(ino, flow.rights(), &flow.by)?;
+        let opened =
+            Opened { attr, grant: NO_GRANT, first: None, allowance: None, quotas: None, xattrs: None, was_taken_over: false };
+        self.respond(flow.caller, &opened)
     }
 }

@@ -38,36 +38,27 @@ impl Fs {
         let (ns, now, by) = (&cx.state.ns, cx.now.wall, By::from(&creds));
         let commit = ops::Commit::of_size(ino, size_epoch, size_at_least, now);
         ns.check(&NsCommand::Commit(commit.clone()))?;
-        let logged = ops::Condition::new(condition, data_version);
+        let (wanted, condition) = (condition, ops::Condition::new(condition, data_version));
+        let publish = ops::Publish { ino, parent, name, condition, size, mtime, xattr, now, by };
         // The final size is checked when the record is applied, after its commit.
-        let publish = ops::Publish {
-            ino,
-            parent,
-            name,
-            condition: logged,
-            size: ns.file(ino)?.size,
-            mtime,
-            xattr,
-            now,
-            by,
-        };
-        let command = NsCommand::Publish(Box::new(publish.clone()));
+        let command =
+            NsCommand::Publish(Box::new(ops::Publish { size: ns.file(ino)?.size, ..publish.clone() }));
         // The inodes that an upload counts as depend on the final size of its parts.
-        let complete = NsCommand::Publish(Box::new(ops::Publish { size, ..publish.clone() }));
+        let complete = NsCommand::Publish(Box::new(publish.clone()));
         let valid = ns.check_without_quotas(&command);
         if valid.is_ok() {
             self.prepare_publish(cx, client, &complete, ino, size)?;
         }
         let checked = valid.and_then(|()| ns.check_quotas(&complete));
         // The committed size and mtime can differ from those that the caller saw, in either direction.
-        let replaced = match (condition, checked) {
+        let replaced = match (wanted, checked) {
             (Precondition::Unchanged { ino: old, .. }, Ok(()) | Err(Status::Busy)) => {
                 ns.child(parent, &publish.name).map(|(found, _)| found).filter(|found| *found == old)
             }
             _ => None,
         };
         let commit = CommitFile { commit, synced, unused: Vec::new(), set: None };
-        let command = Command::Publish { commit, publish: Box::new(ops::Publish { size, ..publish }) };
+        let command = Command::Publish { commit, publish: Box::new(publish) };
         Ok(Plan { replaced, command: checked.map(|()| command) })
     }
 }

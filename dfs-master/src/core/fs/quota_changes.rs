@@ -95,14 +95,10 @@ impl Fs {
             return Ok(());
         }
         self.allowances.inherit(cx)?;
-        let demand =
-            Demand { requester: Requester::Client(client.session, client.caller.op), bytes, sources };
-        let ns = &cx.state.ns;
-        if demand
-            .bytes
-            .iter()
-            .any(|(subject, bytes)| ns.quota_left(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
-        {
+        let demand = Demand { requester: client.into(), bytes, sources };
+        let left_under =
+            |(subject, bytes): (&Subject, &u64)| cx.state.ns.quota_left(*subject).saturating_sub(*bytes);
+        if demand.bytes.iter().map(left_under).any(|left| left < AMPLE_BYTES) {
             // A client cannot flush a file during its own setattr, and does so before.
             let own = matches!(command, NsCommand::Setattr(_)).then_some(client.session);
             self.recounts.await_flushes(cx, &demand, |cx| {
@@ -135,25 +131,20 @@ impl Fs {
         for bytes in bytes.values_mut() {
             *bytes = bytes.saturating_add(uncommitted.saturating_mul(BLOCK_SIZE.into()));
         }
-        let requester = Requester::Client(client.session, client.caller.op);
-        self.prepare_room(cx, &Demand { requester, bytes, sources: vec![ino] })
+        self.prepare_room(cx, &Demand { requester: client.into(), bytes, sources: vec![ino] })
     }
 
     /// Checks the clone of a chunk. Its client cannot flush the file meanwhile, so this never waits: after `Quota` the
     /// client copies the data, and those writes are checked exactly.
     pub(super) fn check_share(&self, cx: &Context<'_>, command: &NsCommand) -> Result<(), Status> {
         cx.state.ns.check_without_quotas(command)?;
-        let demand = Demand {
-            requester: Requester::Leader,
-            bytes: added_bytes(&cx.state.ns, command)?,
-            sources: Vec::new(),
-        };
+        let demand = Demand::new(Requester::Leader, added_bytes(&cx.state.ns, command)?);
         if demand.bytes.is_empty() || self.fits_now(cx, &demand) { Ok(()) } else { Err(Status::Quota) }
     }
 
     /// Tells the writers of the files whose quotas an applied record may have changed.
     pub(crate) fn follow_quotas(&mut self, cx: &mut Context<'_>, command: &Command, answer: &CommandResult) {
-        if cx.state.ns.quotas.is_empty() || !self.allowances.is_inherited() {
+        if cx.state.ns.quotas.is_empty() || !self.allowances.is_inherited {
             return;
         }
         let opens = match (command, answer) {

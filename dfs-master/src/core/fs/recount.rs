@@ -17,6 +17,7 @@ use super::Fs;
 use super::allowances::{Holder, send_notices};
 use super::context::{Action, Context};
 use crate::core::Core;
+use crate::core::engine::request::Client;
 use crate::core::io::ConnId;
 use crate::core::state::State;
 use crate::core::state::namespace::Namespace;
@@ -44,6 +45,12 @@ pub(crate) enum Requester {
     Leader,
 }
 
+impl From<&Client> for Requester {
+    fn from(client: &Client) -> Requester {
+        Requester::Client(client.session, client.caller.op)
+    }
+}
+
 /// The bytes that a request needs under each quota.
 #[derive(Debug)]
 pub(crate) struct Demand {
@@ -56,6 +63,11 @@ pub(crate) struct Demand {
 type Key = (Requester, Vec<Subject>, Option<Ino>);
 
 impl Demand {
+    /// Returns a demand that was computed from no file's usage.
+    pub(super) fn new(requester: Requester, bytes: BTreeMap<Subject, u64>) -> Demand {
+        Demand { requester, bytes, sources: Vec::new() }
+    }
+
     fn key(&self) -> Key {
         (self.requester, self.bytes.keys().copied().collect(), self.sources.first().copied())
     }
@@ -188,10 +200,8 @@ impl Recounts {
         if waiter.chunks.iter().any(|chunk| cx.state.chunks.get(*chunk).is_some_and(|meta| meta.open)) {
             return false;
         }
-        let scans = waiter.scans;
         let (chunks, holes_max) = estimated_chunks(cx.state, over, &demand.sources);
-        let (waiter, _) = self.waiter(demand, cx.now.mono);
-        if chunks.is_empty() || holes_max < excess || scans >= SCANS_MAX {
+        if chunks.is_empty() || holes_max < excess || waiter.scans >= SCANS_MAX {
             return *waiter.barrier.get_or_insert(cx.engine.last_proposal()) <= cx.state.applied;
         }
         waiter.scans += u8::from(chunks.len() < CHUNKS_MAX);
@@ -202,11 +212,7 @@ impl Recounts {
 
     /// Recounts a quota that looks full, without delaying its writers. Returns true when that has ended.
     pub(crate) fn recount_once(&mut self, cx: &mut Context<'_>, subject: Subject) -> bool {
-        let demand = Demand {
-            requester: Requester::Leader,
-            bytes: BTreeMap::from([(subject, 1)]),
-            sources: Vec::new(),
-        };
+        let demand = Demand::new(Requester::Leader, BTreeMap::from([(subject, 1)]));
         let is_over = match self.0.get(&demand.key()) {
             Some(waiter) if waiter.chunks.is_empty() => true,
             _ => self.check_counted(cx, &demand, 0) != Err(Status::Recovering),
@@ -301,7 +307,7 @@ fn estimated_chunks(state: &State, subjects: &BTreeSet<Subject>, sources: &[Ino]
 impl Fs {
     /// Returns whether a demand fits beside all allowances at once.
     pub(super) fn fits_now(&self, cx: &Context<'_>, demand: &Demand) -> bool {
-        self.allowances.is_inherited()
+        self.allowances.is_inherited
             && short_quotas(&cx.state.ns, demand, &self.allowances.reserved_bytes(cx, None)).0.is_empty()
     }
 

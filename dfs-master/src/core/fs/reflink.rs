@@ -1,7 +1,7 @@
 //! Shares chunks between files. The first write to a shared chunk gets a private copy ([`super::unshare`]).
 
 use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::{GrantKind, ShareChunk};
+use dfs_proto::meta::ShareChunk;
 use dfs_proto::status::Status;
 
 use super::Fs;
@@ -26,7 +26,7 @@ impl Fs {
             return Err(Status::BadHandle);
         }
         // No other client may cache the slot's old chunk.
-        let alone = grants.held(ino, client.session).kind == GrantKind::Write
+        let alone = grants.has_write_grant(ino, client.session)
             && !grants.is_open_by_other_writer(ino, client.session);
         if !alone || self.truncations.zeroing_obstacle(cx.state, from).is_some() {
             return Err(Status::Busy);

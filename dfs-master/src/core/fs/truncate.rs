@@ -71,14 +71,10 @@ pub(crate) struct Truncations {
 
 impl Truncations {
     /// Returns the caller of the truncation that this request started, if it is in progress.
-    pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
-        let same = |truncation: &&mut (Truncation, Phase)| {
-            truncation
-                .0
-                .origin
-                .is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
-        };
-        self.jobs.values_mut().find(same).map(|(truncation, _)| &mut truncation.caller)
+    pub(crate) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
+        let is_same = |other: Origin| (other.session, other.rid) == (origin.session, origin.rid);
+        let (truncation, _) = self.jobs.values_mut().find(|(job, _)| job.origin.is_some_and(is_same))?;
+        Some(&mut truncation.caller)
     }
 
     /// Removes the inode's job if `origin` started it. Another request's job stays: a second intent fails, and the
@@ -101,37 +97,12 @@ impl Truncations {
         }
     }
 
-    /// Removes the inode's job, and returns its caller.
-    fn abort(&mut self, ino: Ino) -> Option<Caller> {
-        self.jobs.remove(&ino)?.0.caller
-    }
-
     fn phase(&self, ino: Ino) -> Option<Phase> {
         self.jobs.get(&ino).map(|(_, phase)| *phase)
     }
 
-    fn phases(&self) -> Vec<(Ino, Phase)> {
-        self.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect()
-    }
-
     fn set_phase(&mut self, ino: Ino, phase: Phase) {
         self.jobs.get_mut(&ino).expect("only a truncation in progress has phases").1 = phase;
-    }
-
-    /// Schedules the next attempt after a ZERO has ended. Returns false if the job does not wait for that ZERO.
-    fn zero_ended(
-        &mut self,
-        ino: Ino,
-        version: ChunkVersion,
-        result: &Result<Done, Status>,
-        now: Micros,
-    ) -> bool {
-        let is_awaited = self.phase(ino) == Some(Phase::Zeroing(version));
-        if is_awaited {
-            let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
-            self.set_phase(ino, Phase::Waiting(now.plus_ms(wait_ms)));
-        }
-        is_awaited
     }
 
     /// Returns the inode's truncation, and the request id for its last record. That has one only if no attributes follow
@@ -167,7 +138,7 @@ impl Core {
             if mtime.is_some() {
                 self.coherence.end_grant_wait(ino, client.session, false);
             }
-            return self.change(client, command);
+            return self.change_by(client, command, None);
         };
         let alone = mode.is_none() && uid.is_none() && gid.is_none() && atime.is_none() && mtime.is_none();
         if !alone {
@@ -185,10 +156,11 @@ impl Core {
                 self.note_stall(client.caller, ChunkSlot { ino, index }, *status, None)
             })?;
         }
-        let (command, needs_zeroing) = match step {
-            TruncateStep::Direct => (NsCommand::Truncate(ops::Truncate { ino, size, now, by }), false),
+        let needs_zeroing = matches!(step, TruncateStep::Boundary { .. });
+        let command = match step {
+            TruncateStep::Direct => NsCommand::Truncate(ops::Truncate { ino, size, now, by }),
             TruncateStep::Boundary { .. } => {
-                (NsCommand::TruncateIntent(ops::TruncateIntent { ino, size, now, by }), true)
+                NsCommand::TruncateIntent(ops::TruncateIntent { ino, size, now, by })
             }
         };
         self.state.ns.check(&command)?;
@@ -208,8 +180,7 @@ impl Core {
         self.coherence.end_grant_wait(ino, client.session, true);
         self.rewind_future_mtime(ino)?;
         if alone && !needs_zeroing {
-            self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
-            return Ok(());
+            return self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller)).map(drop);
         }
         let rest = (!alone).then_some(rest);
         let truncation =
@@ -265,8 +236,7 @@ impl Core {
                     self.replication.finalizer_mut().opened(chunk, index);
                 }
                 self.fs.truncations.add(truncation, self.now.mono);
-                self.zero(ino);
-                return;
+                return self.zero(ino);
             }
             CommandResult::Failed(status) => {
                 self.fs.truncations.record_failed(&self.state, &truncation, self.now.mono);
@@ -275,29 +245,22 @@ impl Core {
                 }
                 return;
             }
-            CommandResult::Attr(_)
-            | CommandResult::Done
-            | CommandResult::Created(_)
-            | CommandResult::Removed(_)
-            | CommandResult::Renamed(_)
-            | CommandResult::Placed(_)
-            | CommandResult::Session(_)
-            | CommandResult::Applied { .. }
-            | CommandResult::Staged(_)
-            | CommandResult::Server(_) => {}
+            _ => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.
         let caller =
             self.fs.truncations.end(ino, truncation.origin).and_then(|job| job.caller).or(truncation.caller);
         match (truncation.rest, caller) {
-            (Some(rest), Some(caller)) => {
-                let command = Command::Ns(NsCommand::Setattr(rest));
-                if let Err(status) = self.propose(truncation.origin, command, Then::Reply(caller)) {
-                    self.fail(caller, status);
-                }
-            }
+            (Some(rest), Some(caller)) => self.propose_attributes(truncation.origin, rest, caller),
             (_, Some(caller)) => self.reply_with_result(caller, answer, index, false),
             (_, None) => {}
+        }
+    }
+
+    /// Proposes the attributes that follow a truncation. Their record provides its reply.
+    fn propose_attributes(&mut self, origin: Option<Origin>, set: ops::Setattr, caller: Caller) {
+        if let Err(status) = self.propose(origin, Command::Ns(NsCommand::Setattr(set)), Then::Reply(caller)) {
+            self.fail(caller, status);
         }
     }
 
@@ -337,7 +300,7 @@ impl Core {
 
     /// Ends a truncation whose inode or boundary chunk was deleted meanwhile.
     fn abort_truncation(&mut self, ino: Ino) {
-        if let Some(caller) = self.fs.truncations.abort(ino) {
+        if let Some(caller) = self.fs.truncations.jobs.remove(&ino).and_then(|(job, _)| job.caller) {
             self.fail(caller, Status::Stale);
         }
     }
@@ -351,9 +314,11 @@ impl Core {
         let intent = self.state.ns.intent(ino).map(|intent| intent.boundary);
         // The reply is stale if its truncation has ended, or has sent another ZERO since.
         let Some(boundary) = intent.filter(|boundary| boundary.size_epoch == size_epoch) else { return };
-        if !self.fs.truncations.zero_ended(ino, version, &result, self.now.mono) {
+        if self.fs.truncations.phase(ino) != Some(Phase::Zeroing(version)) {
             return;
         }
+        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
+        self.fs.truncations.set_phase(ino, Phase::Waiting(self.now.mono.plus_ms(wait_ms)));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.abort_truncation(ino) };
         let delay = meta.layout.replicas().primary().zip(self.fs.truncations.delayed_since(ino, size_epoch));
         let is_stuck = delay
@@ -401,7 +366,9 @@ impl Core {
         self.full_disks_tick();
         self.tails_tick();
         let now = self.now.mono;
-        for (ino, phase) in self.fs.truncations.phases() {
+        let phases: Vec<_> =
+            self.fs.truncations.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
+        for (ino, phase) in phases {
             match phase {
                 Phase::Waiting(until) if until <= now => self.zero(ino),
                 Phase::Zeroing(version) => self.check_zeroing(ino, version),

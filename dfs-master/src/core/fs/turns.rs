@@ -69,9 +69,7 @@ impl Core {
             if !self.coherence.blocks_appender(ino, session, self.now.mono) {
                 let is_due = |waiter: &mut Waiter| turn_of(waiter) == Some((ino, session));
                 let due: Vec<_> = self.engine.waiting().take_for(Reason::AppendTurn, ino.0, is_due).collect();
-                due.into_iter().for_each(|Waiter { request, .. }| {
-                    self.request(request.caller, request.rid, request.done, &request.body)
-                });
+                due.iter().for_each(|waiter| self.route(&waiter.request));
             }
         }
         let turns: Vec<_> = self.parked_turns().collect();

@@ -49,7 +49,7 @@ const ABANDONED_MS: u64 = 10_000;
 const REFUSED_MS: u64 = 1_000;
 
 /// The copy-on-write of one slot.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Job {
     source: ChunkId,
     /// The estimated size of a replica.
@@ -69,8 +69,9 @@ struct Job {
     not_before: Micros,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum SourceState {
+    #[default]
     Trusted,
     /// A clone failed in a way that an unreadable source would explain.
     Suspect,
@@ -78,17 +79,16 @@ enum SourceState {
     Verified,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Phase {
     /// The next request chooses the next step.
+    #[default]
     Planning,
     /// No member can clone, so a replica of the source moves to this server.
     Moving(ServerNum),
     /// The clone's allocation is proposed.
-    Allocating {
-        own: ChunkId,
-        digest: u128,
-    },
+    Allocating { own: ChunkId, digest: u128 },
+    /// The members create the clone.
     Cloning(Attempt),
     /// The record that puts the clone into the slot is proposed.
     Placing(ChunkId),
@@ -115,24 +115,6 @@ struct Wait {
 }
 
 impl Job {
-    fn new(source: ChunkId, bytes: u64, now: Micros) -> Job {
-        Job {
-            source,
-            bytes,
-            phase: Phase::Planning,
-            faults: BTreeMap::new(),
-            source_state: SourceState::Trusted,
-            has_moved: false,
-            attempts: 0,
-            space_retries: 0,
-            no_source_retries: 0,
-            cut_off: BTreeSet::new(),
-            last_request: now,
-            refused: None,
-            not_before: now,
-        }
-    }
-
     /// Returns the clone that is being created.
     fn own(&self) -> Option<ChunkId> {
         match self.phase {
@@ -263,10 +245,6 @@ impl Unsharing {
         })
     }
 
-    fn is_making(&self, slot: ChunkSlot, own: ChunkId) -> bool {
-        self.jobs.get(&slot).is_some_and(|job| job.own() == Some(own))
-    }
-
     fn avoid(&mut self, server: ServerNum, now: Micros) {
         self.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
     }
@@ -291,9 +269,7 @@ impl Unsharing {
                 job.cut_off.insert(server);
             }
             Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
-            Status::Deadline | Status::Disconnected | Status::Overloaded => {
-                self.avoid(server, now);
-            }
+            Status::Deadline | Status::Disconnected | Status::Overloaded => self.avoid(server, now),
             _ => {
                 job.faults.insert(server, Fault::Broken);
                 if job.source_state == SourceState::Trusted {
@@ -309,7 +285,8 @@ impl Core {
     pub(super) fn unshare(&mut self, slot: ChunkSlot, source: ChunkId, meta: &ChunkMeta) -> Status {
         let now = self.now.mono;
         let job = self.fs.unsharing.take_current(slot, source, now);
-        let mut job = job.unwrap_or_else(|| Job::new(source, self.state.replica_size(slot), now));
+        let new = || Job { source, bytes: self.state.replica_size(slot), not_before: now, ..Job::default() };
+        let mut job = job.unwrap_or_else(new);
         job.last_request = now;
         let status = match job.phase {
             Phase::Planning => self.begin_attempt(slot, &mut job, meta).err().unwrap_or(Status::Recovering),
@@ -435,20 +412,15 @@ impl Core {
             let (term, version, note) =
                 (self.term(), source.version, self.replication.backref_of(&self.state, slot.ino));
             let is_sent = if source.is_coded() {
-                let pending_call = PendingCall::Rebuild { slot, own, server };
+                let pending_call = PendingCall::CloneCoded { slot, own, server };
                 let request = self.copy_request(from, source, to, note);
                 request.is_ok_and(|request| {
                     self.call(server, &request, pending_call, BUILD_DEADLINE_MS, self.state.applied)
                 })
             } else {
                 let request = CloneChunk { term, from, version, digest, to, note };
-                self.call(
-                    server,
-                    &request,
-                    PendingCall::Clone { slot, own, server },
-                    CLONE_DEADLINE_MS,
-                    self.state.applied,
-                )
+                let pending_call = PendingCall::Clone { slot, own, server };
+                self.call(server, &request, pending_call, CLONE_DEADLINE_MS, self.state.applied)
             };
             if !is_sent {
                 return Progress::Failed;
@@ -523,7 +495,7 @@ impl Core {
 
     /// Drops an allocation at a spare index, unless a job is making it.
     pub(crate) fn drop_spare(&mut self, slot: ChunkSlot, own: ChunkId) {
-        let is_in_use = self.fs.unsharing.is_making(slot, own);
+        let is_in_use = self.fs.unsharing.jobs.get(&slot).is_some_and(|job| job.own() == Some(own));
         let unused = Unused { ino: slot.ino, index: slot.index.spare(), chunk: own };
         if !is_in_use
             && !self.fs.dropping.contains(&own)

@@ -12,7 +12,7 @@ use super::Fs;
 use super::context::{Action, Context};
 use super::open::OpenFlow;
 use super::quota_changes::limited_bytes;
-use super::recount::{Demand, Requester};
+use super::recount::Demand;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
@@ -94,18 +94,13 @@ impl Fs {
         let (payer, like) = target.resolve(ns)?;
         // Otherwise a user could fill the quota of any file or directory that a path leads to.
         let (name, by) = (target.name.clone().filter(|_| payer.replaces), Caller::from(&creds));
-        ns.check_without_quotas(&NsCommand::Stage(Stage {
-            parent,
-            name,
-            mode: 0.into(),
-            now: cx.now.wall,
-            by,
-        }))?;
+        let stage = Stage { parent, name, mode: 0.into(), now: cx.now.wall, by };
+        ns.check_without_quotas(&NsCommand::Stage(stage))?;
         let is_current = ns.uploads.payer(dir) == Some(payer)
             && (ns.goal_of(dir), ns.settings_of(dir)) == (ns.goal_of(like), ns.settings_of(like));
         let bytes = limited_bytes(&cx.state.ns, ns.payer_growth(dir, payer, more))?;
-        let requester = Requester::Client(client.session, client.caller.op);
-        self.recounts.check_counted(cx, &Demand { requester, bytes, sources: vec![dir] }, 0)?;
+        let demand = Demand { requester: client.into(), bytes, sources: vec![dir] };
+        self.recounts.check_counted(cx, &demand, 0)?;
         Ok((!is_current).then_some(UploadCommand::Charge(target)))
     }
 }
@@ -113,10 +108,9 @@ impl Fs {
 impl Core {
     pub(crate) fn charge_upload(&mut self, client: &Client, request: ChargeUpload) -> Result<(), Status> {
         match self.fs_decide(|fs, cx| fs.plan_charge(cx, client, request))? {
-            Some(charge) => _ = self.propose(None, Command::Upload(charge), Then::Reply(client.caller))?,
-            None => self.reply(client.caller, &Done {}),
+            Some(charge) => self.propose(None, Command::Upload(charge), Then::Reply(client.caller)).map(drop),
+            None => self.respond(client.caller, &Done {}),
         }
-        Ok(())
     }
 
     pub(crate) fn join_upload(&mut self, client: &Client, request: JoinUpload) -> Result<(), Status> {
@@ -127,10 +121,10 @@ impl Core {
         }
         let flow = OpenFlow::of_staged(client, &staged);
         let CreateStaged { parent, name, mode, .. } = staged;
-        let stage = Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
+        let stage = Stage { parent, name, mode, now: self.now.wall, by: flow.by.clone() };
         self.state.ns.check_without_quotas(&NsCommand::Stage(stage.clone()))?;
         let command = Command::Upload(UploadCommand::Join { dir, stage });
-        self.propose(client.origin, command, Then::Open(Box::new(flow))).map(drop)
+        self.propose(client.origin, command, flow.into()).map(drop)
     }
 
     /// Returns whether the file `ino` should wait until it can share a chunk, and finalizes the chunk meanwhile. Only a

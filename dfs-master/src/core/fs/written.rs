@@ -5,61 +5,47 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, Ino};
 use dfs_proto::meta::{FINALIZE_WRITTEN_MAX, FinalizeWritten, WrittenChunk, WrittenState, WrittenStates};
 use dfs_proto::status::Status;
 
-use super::context::Context;
 use crate::core::Core;
-use crate::core::engine::request::Client;
+use crate::core::engine::request::{Client, decode};
 use crate::core::replication::finalize::FinalizeReason;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::durability::DurabilityCommand;
 
-fn written_state(
-    cx: &Context<'_>,
-    &WrittenChunk { ino, chunk, since }: &WrittenChunk,
-    is_idle: impl Fn(&ChunkMeta) -> bool,
-) -> WrittenState {
-    // The inode is 0 if the file has left the client's export.
-    let is_in_file = |meta: &ChunkMeta| ino == Ino(0) || meta.slots().any(|slot| slot.ino == ino);
-    let meta = cx.state.chunks.get(chunk);
-    let meta = meta.filter(|meta| is_in_file(meta) || (meta.header_slot().ino == ino && meta.lossy > since));
-    let Some(meta) = meta else { return WrittenState::Durable(ChunkVersion(0)) };
-    if meta.lossy > since {
-        WrittenState::Lost(meta.version)
-    } else if !meta.open {
-        WrittenState::Durable(meta.version)
-    } else if cx.replication.finalizer().is_finalizing(chunk)
-        || cx.replication.recovery().is_running(chunk)
-        || is_idle(&meta)
-    {
-        WrittenState::Pending
-    } else {
-        WrittenState::NeedsSync
-    }
-}
-
 impl Core {
-    pub(crate) fn finalize_written(
-        &mut self,
-        client: &Client,
-        request: &FinalizeWritten,
-    ) -> Result<(), Status> {
+    fn written_state(&self, &WrittenChunk { ino, chunk, since }: &WrittenChunk) -> WrittenState {
+        // The inode is 0 if the file has left the client's export.
+        let is_in_file = |meta: &ChunkMeta| ino == Ino(0) || meta.slots().any(|slot| slot.ino == ino);
+        let was_in_file = |meta: &ChunkMeta| meta.header_slot().ino == ino && meta.lossy > since;
+        let meta = self.state.chunks.get(chunk).filter(|meta| is_in_file(meta) || was_in_file(meta));
+        let Some(meta) = meta else { return WrittenState::Durable(ChunkVersion(0)) };
+        if meta.lossy > since {
+            WrittenState::Lost(meta.version)
+        } else if !meta.open {
+            WrittenState::Durable(meta.version)
+        } else if self.replication.finalizer().is_finalizing(chunk)
+            || self.replication.recovery().is_running(chunk)
+            || self.replicas().is_idle(chunk, &meta)
+        {
+            WrittenState::Pending
+        } else {
+            WrittenState::NeedsSync
+        }
+    }
+
+    pub(crate) fn finalize_written(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+        let request: FinalizeWritten = decode(body)?;
         if request.chunks.len() > FINALIZE_WRITTEN_MAX {
             return Err(Status::TooBig);
         }
         if request.is_advance {
             for it in &request.chunks {
-                let is_idle = |meta: &ChunkMeta| self.replicas().is_idle(it.chunk, meta);
-                if written_state(&self.fs_context(), it, is_idle) == WrittenState::Pending {
+                if self.written_state(it) == WrittenState::Pending {
                     self.replication.finalizer_mut().schedule_now(it.chunk, self.now.mono);
                 }
             }
-            self.reply(client.caller, &WrittenStates { states: Vec::new() });
-            return Ok(());
+            return self.respond(client.caller, &WrittenStates { states: Vec::new() });
         }
-        let states: Vec<WrittenState> = request
-            .chunks
-            .iter()
-            .map(|it| written_state(&self.fs_context(), it, |meta| self.replicas().is_idle(it.chunk, meta)))
-            .collect();
+        let states: Vec<WrittenState> = request.chunks.iter().map(|it| self.written_state(it)).collect();
         let mut pending: Vec<ChunkId> = Vec::new();
         for (WrittenChunk { chunk, .. }, state) in request.chunks.iter().zip(&states) {
             match state {
@@ -75,9 +61,7 @@ impl Core {
         // As in the scan, a chunk with nothing but holes is removed.
         self.finalize_now_for(pending, FinalizeReason::Idle);
         // A finalization counts only once its record is durable.
-        let (index, reply) = (self.state.applied, WrittenStates { states });
-        let after = self.after_durable(index);
-        self.reply_at(client.caller, &reply, index, after);
+        self.reply_when_durable(client.caller, &WrittenStates { states });
         Ok(())
     }
 }

@@ -92,9 +92,9 @@ impl Core {
         let is_same =
             |job: &&mut Job| (job.snapshot.root, job.snapshot.token) == (snapshot.root, snapshot.token);
         if let Some(job) = barrier.jobs.iter_mut().find(is_same) {
-            std::mem::replace(&mut job.caller, caller)
-                .into_iter()
-                .for_each(|old| self.fail(old, Status::Deadline));
+            if let Some(old) = std::mem::replace(&mut job.caller, caller) {
+                self.fail(old, Status::Deadline);
+            }
             return Ok(());
         }
         if barrier.jobs.len() >= QUEUE_MAX {
@@ -205,7 +205,7 @@ impl Core {
     }
 
     fn timeout_reason(&self) -> Refusal {
-        let pending = self.protection.barrier.chunks.pending();
+        let pending = self.protection.barrier.chunks.pending.len();
         let why = match &self.protection.barrier.phase {
             Phase::Quiescing { .. } if pending > 0 => {
                 format!("{pending} chunks could not be finalized in time; check `dfs status` and repeat")
@@ -260,7 +260,7 @@ impl Core {
     /// Returns the chunks below `root` that a client may still write: those within their file's size, and the others.
     fn writable_chunks(&self, root: Ino) -> (Vec<ChunkId>, Vec<ChunkId>) {
         let (mut committed, mut beyond) = (Vec::new(), Vec::new());
-        let suspended = self.protection.barrier.chunks.suspended();
+        let suspended = &self.protection.barrier.chunks.suspended;
         for (chunk, meta) in self.state.chunks.open() {
             if self.is_writable_below(root, chunk, &meta) && !suspended.contains(&chunk) {
                 if self.state.is_committed(chunk, &meta) { &mut committed } else { &mut beyond }.push(chunk);
@@ -291,7 +291,7 @@ impl Core {
         let barrier = &mut self.protection.barrier;
         barrier.phase = Phase::Idle;
         barrier.wake();
-        let suspended = std::mem::take(&mut barrier.chunks).suspended().len();
+        let suspended = std::mem::take(&mut barrier.chunks).suspended.len();
         if let Some(job) = barrier.jobs.pop_front() {
             if suspended > 0 && result.is_ok() {
                 let message = format!(

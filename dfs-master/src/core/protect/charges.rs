@@ -12,7 +12,7 @@ use dfs_proto::protect::{
 use dfs_proto::status::Status;
 
 use super::passes::Totals;
-use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
+use super::{Refusal, Request, SHORT_OF_MEMORY, Step, not_permitted, refusal};
 use crate::core::Core;
 use crate::core::state::State;
 use crate::core::state::namespace::{Cursor, Held, Holdings, SNAPSHOTS_MAX, Setting};
@@ -34,8 +34,8 @@ impl Totals for Holdings {
     }
 }
 
-fn limit_reached(why: String) -> Refusal {
-    Refusal(Status::Quota, why)
+fn limit_reached(why: impl Into<String>) -> Refusal {
+    refusal(Status::Quota, why)
 }
 
 impl Core {
@@ -78,15 +78,13 @@ impl Core {
             || is_reserved(ns.snapshots().between(new.root, 0, u64::MAX).count(), SNAPSHOTS_PER_DIR_MAX)
         {
             return Err(limit_reached(
-                "the remaining snapshots of the cluster or directory are reserved for root".to_owned(),
+                "the remaining snapshots of the cluster or directory are reserved for root",
             ));
         }
         let is_busy = own_queued().count() >= QUEUED_MAX || queued().count() >= ALL_QUEUED_MAX;
         if is_busy || (is_temporary && count >= TEMPORARY_MAX) {
-            return Err(refusal(
-                Status::Overloaded,
-                "too many snapshots or clones are in progress; repeat it later",
-            ));
+            let why = "too many snapshots or clones are in progress; repeat it later";
+            return Err(refusal(Status::Overloaded, why));
         }
         Ok(())
     }
@@ -98,10 +96,8 @@ impl Core {
                 Subject::Directory(dir) => ns.is_below(dir, *root),
                 Subject::User(_) | Subject::Group(_) => *creator == uid,
             };
-            holdings
-                .iter()
-                .filter(|(key, _)| counts(key))
-                .fold(Held::default(), |sum, (_, held)| sum.plus(*held))
+            let held = holdings.iter().filter(|(key, _)| counts(key));
+            held.fold(Held::default(), |sum, (_, held)| sum.plus(*held))
         };
         let advice = "delete older snapshots first (see `dfs snapshot limit`)";
         for subject in ns.quotas_above(root).chain([Subject::User(uid), Subject::Group(gid)]) {
@@ -132,9 +128,8 @@ impl Core {
     /// Checks that a user may have this schedule beside their others.
     pub(super) fn check_schedule_limits(&self, dir: Ino, uid: u32, kept: usize) -> Result<(), Refusal> {
         let (ns, limit) = (&self.state.ns, self.state.ns.user_snapshot_limit() as usize);
-        let others = self
-            .live_schedules()
-            .filter(|(other, _)| *other != dir && ns.creators.schedules.get(other) == Some(&uid));
+        let is_own = |other: &Ino| *other != dir && ns.creators.schedules.get(other) == Some(&uid);
+        let others = self.live_schedules().filter(|(other, _)| is_own(other));
         let total = kept + others.map(|(_, schedule)| super::schedules::kept_by(schedule)).sum::<usize>();
         if uid == 0 || kept == 0 || total <= limit {
             return Ok(());
@@ -144,35 +139,21 @@ impl Core {
         )))
     }
 
-    pub(super) fn snapshot_limit(
-        &mut self,
-        request: &Request,
-        SnapshotLimit { set }: SnapshotLimit,
-    ) -> Result<(), Refusal> {
+    pub(super) fn snapshot_limit(&mut self, request: &Request, limit: SnapshotLimit) -> Result<(), Refusal> {
         let is_admin = request.user.is_root() && request.is_unconfined();
-        if let Some(per_user) = set {
+        if let Some(per_user) = limit.set {
             self.tool_confinement(request.caller, request.limits).writable()?;
             if !is_admin {
-                return Err(refusal(
-                    Status::NotPermitted,
-                    "only root, with a credential that has no export, may do this",
-                ));
+                return Err(not_permitted("only root, with a credential that has no export, may do this"));
             }
-            return self.propose_setting(
-                request,
-                Setting::SnapshotLimit(per_user),
-                Step::Limited(request.caller, per_user),
-            );
+            let step = Step::Limited(request.caller, per_user);
+            return self.propose_setting(request, Setting::SnapshotLimit(per_user), step);
         }
         self.protection.charges.await_new(request.user.uid, &self.state, self.now.mono)?;
         let mut users = BTreeMap::<u32, SnapshotCharge>::new();
-        for uid in
-            self.state.ns.creators.snapshots.values().filter(|uid| is_admin || **uid == request.user.uid)
-        {
-            users
-                .entry(*uid)
-                .or_insert(SnapshotCharge { uid: *uid, ..SnapshotCharge::default() })
-                .snapshots += 1;
+        let creators = self.state.ns.creators.snapshots.values();
+        for &uid in creators.filter(|uid| is_admin || **uid == request.user.uid) {
+            users.entry(uid).or_insert(SnapshotCharge { uid, ..SnapshotCharge::default() }).snapshots += 1;
         }
         for (uid, user) in &mut users {
             let own = self.protection.charges.totals().range((*uid, Ino(0))..=(*uid, Ino(u64::MAX)));
@@ -182,7 +163,7 @@ impl Core {
         let mut users: Vec<SnapshotCharge> = users.into_values().collect();
         users.sort_by_key(|user| std::cmp::Reverse(user.bytes + user.metadata_bytes));
         users.truncate(REPORTED_MAX);
-        self.reply(request.caller, &SnapshotCharges { per_user: self.state.ns.user_snapshot_limit(), users });
-        Ok(())
+        let per_user = self.state.ns.user_snapshot_limit();
+        self.respond(request.caller, &SnapshotCharges { per_user, users })
     }
 }

@@ -22,9 +22,10 @@ use self::forecast::{Shortage, Strategy};
 use self::jobs::{IDLE_MS, Job, Jobs};
 use self::plan::{Plan, Target};
 use self::rights::Rights;
-use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
+use super::{Refusal, Request, SHORT_OF_MEMORY, Step, not_permitted, refusal};
 use crate::core::Core;
-use crate::core::state::namespace::{ROW_BYTES, SEARCH, Snapshot, check_name};
+use crate::core::engine::request::Caller;
+use crate::core::state::namespace::{Namespace, ROW_BYTES, SEARCH, Snapshot, check_name};
 use crate::core::state::ops::CopyStep;
 use crate::core::state::protect::{CLONES_MAX, ProtectCommand};
 
@@ -50,6 +51,11 @@ impl Copies {
     pub(super) fn has_headroom(&self, token: u64) -> bool {
         self.jobs.plan(token).is_some_and(Plan::has_headroom)
     }
+}
+
+/// Returns whether a copy from the snapshot into `parent` puts files back into the snapshot's own tree.
+fn is_restore(ns: &Namespace, snapshot: &Snapshot, parent: Ino) -> bool {
+    snapshot.kind != SnapshotKind::Temporary && ns.is_below(snapshot.root, parent)
 }
 
 /// Explains the failure of a copy that may have changed its target.
@@ -83,10 +89,8 @@ impl Core {
             self.protection.copies.jobs.check_memory(&job)?;
             if job.plan.is_checked() {
                 job.plan.admit(self.admit_restore(&job.plan)?);
-                self.command_event(
-                    request.caller,
-                    &format!("snapshot restore to {}", self.target_label(copy)),
-                );
+                let event = format!("snapshot restore to {}", self.target_label(copy));
+                self.command_event(request.caller, &event);
             }
         }
         let (steps, progress) = if job.plan.is_checking() {
@@ -97,7 +101,7 @@ impl Core {
         self.protection.copies.jobs.check_memory(&job)?;
         if steps.is_empty() {
             self.protection.copies.jobs.suspend(job);
-            self.batch_copied(&request, copy.token, Ok(progress));
+            self.batch_copied(request.caller, copy.token, Ok(progress));
             return Ok(());
         }
         self.check_clone_growth(&request, copy, &job.plan, &steps)?;
@@ -115,10 +119,9 @@ impl Core {
         steps: &[CopyStep],
     ) -> Result<(), Refusal> {
         let (ns, user) = (&self.state.ns, &request.user);
-        let is_restore = |snapshot: &Snapshot| {
-            snapshot.kind != SnapshotKind::Temporary && ns.is_below(snapshot.root, copy.parent)
-        };
-        if plan.is_admitted() && ns.snapshots().of_inode(copy.from).is_some_and(is_restore) {
+        if plan.is_admitted()
+            && ns.snapshots().of_inode(copy.from).is_some_and(|it| is_restore(ns, it, copy.parent))
+        {
             return Ok(());
         }
         let attributes = steps.iter().map(|step| match *step {
@@ -138,9 +141,9 @@ impl Core {
     fn plan_copy(&mut self, request: &Request, copy: &CopyTree) -> Result<Plan, Refusal> {
         self.check_memory(request.user.uid).map_err(|status| refusal(status, SHORT_OF_MEMORY))?;
         let CopyTree { from, parent, exclusive, .. } = *copy;
+        let owner = (request.user.uid, request.user.gid);
         if !request.user.is_root() {
-            let fits =
-                self.check_metadata_room(parent, (request.user.uid, request.user.gid), request.user.uid, 1);
+            let fits = self.check_metadata_room(parent, owner, request.user.uid, 1);
             fits.map_err(|status| refusal(status, "a limit on metadata is reached; nothing was changed"))?;
         }
         let ns = &self.state.ns;
@@ -166,11 +169,7 @@ impl Core {
         }
         if let Ok(usage) = ns.usage(from) {
             // Root's copies keep their owners, whose quotas each step checks.
-            let fits = ns.check_quota_space(
-                parent,
-                (request.user.uid, request.user.gid),
-                Usage { length: 0, ..usage },
-            );
+            let fits = ns.check_quota_space(parent, owner, Usage { length: 0, ..usage });
             fits.map_err(|status| refusal(status, "the clone would exceed a quota; nothing was copied"))?;
         }
         let plan = Plan::new_tree(ns, target);
@@ -217,10 +216,9 @@ impl Core {
         let is_unfinished_clone = existing.filter(|dir| dir.0 >= snapshot.next_ino).is_some_and(|dir| {
             ns.dir(dir).is_ok_and(|dir| user.owns(&dir) && dir.mode & 0o777 == UNFINISHED_MODE)
         });
-        let is_restore = snapshot.kind != SnapshotKind::Temporary && ns.is_below(snapshot.root, parent);
+        let is_restore = is_restore(ns, snapshot, parent);
         match if is_restore && !is_unfinished_clone { Some(snapshot.root) } else { existing } {
-            Some(ino) if !user.owns(&ns.inode(ino)?) => Err(refusal(
-                Status::NotPermitted,
+            Some(ino) if !user.owns(&ns.inode(ino)?) => Err(not_permitted(
                 "only the owner of the directory or root may restore it; copy from .snapshots instead",
             )),
             // A restore could remove the state that marks a target.
@@ -232,7 +230,7 @@ impl Core {
     /// Decides whether a checked restore may begin.
     fn admit_restore(&self, plan: &Plan) -> Result<Strategy, Refusal> {
         let others = self.protection.copies.jobs.running(self.now.mono);
-        let verdict = plan.forecast().judge(&self.state.ns, &others);
+        let verdict = plan.forecast.judge(&self.state.ns, &others);
         verdict.map_err(|shortage| match shortage {
             Shortage::Contended => refusal(Status::Overloaded, "another restore is using the same quota; try again"),
             Shortage::Clones => refusal(
@@ -261,18 +259,13 @@ impl Core {
         }
     }
 
-    pub(super) fn batch_copied(
-        &mut self,
-        request: &Request,
-        token: u64,
-        result: Result<CopyProgress, Status>,
-    ) {
+    pub(super) fn batch_copied(&mut self, caller: Caller, token: u64, result: Result<CopyProgress, Status>) {
         let continues = result.as_ref().is_ok_and(|progress| !progress.done);
         self.protection.copies.jobs.end_batch(token, continues, self.now.mono);
         match result.map_err(explain) {
-            Ok(progress) if progress.done => self.reply_when_durable(request.caller, &progress),
-            Ok(progress) => self.reply(request.caller, &progress),
-            Err(Refusal(status, why)) => self.fail_with(request.caller, status, why),
+            Ok(progress) if progress.done => self.reply_when_durable(caller, &progress),
+            Ok(progress) => self.reply(caller, &progress),
+            Err(Refusal(status, why)) => self.fail_with(caller, status, why),
         }
     }
 

@@ -62,8 +62,7 @@ impl Core {
         if let Some(marks) = marks.filter(|_| page.next.is_some()) {
             diffs.0.insert(key, (marks, self.now.mono));
         }
-        self.reply(request.caller, &page);
-        Ok(())
+        self.respond(request.caller, &page)
     }
 }
 

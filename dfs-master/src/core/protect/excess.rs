@@ -35,16 +35,12 @@ impl Core {
         let users = ns.user_footprints().filter(|(uid, _)| *uid != 0);
         let shares = users.map(|(uid, _)| (Subject::User(uid), growth.user_share()));
         // The cluster's bounds are met at the cost of the largest holder.
+        let most =
+            if growth.pressure() == MemoryPressure::None { u64::MAX } else { growth.large_share() / 2 };
+        let surplus = ns.trash().len().saturating_sub(ENTRIES_MAX) * TRASH_ENTRY_BYTES;
+        let largest = ns.user_footprints().max_by_key(|(_, footprint)| footprint.trash);
         let largest =
-            ns.user_footprints().max_by_key(|(_, footprint)| footprint.trash).map(|(uid, footprint)| {
-                let surplus = ns.trash().len().saturating_sub(ENTRIES_MAX) * TRASH_ENTRY_BYTES;
-                let most = if growth.pressure() == MemoryPressure::None {
-                    u64::MAX
-                } else {
-                    growth.large_share() / 2
-                };
-                (Subject::User(uid), footprint.trash.saturating_sub(surplus).min(most))
-            });
+            largest.map(|(uid, it)| (Subject::User(uid), it.trash.saturating_sub(surplus).min(most)));
         let mut bytes = BTreeMap::<Subject, u64>::new();
         for (subject, limit) in quotas.chain(shares).chain(largest) {
             let excess = ns.footprint(subject).trash.saturating_sub(limit);

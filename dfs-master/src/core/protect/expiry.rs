@@ -47,8 +47,9 @@ pub(super) struct Expiry {
     /// Entries that were chosen, but did not fit into one record.
     backlog: Vec<u64>,
     next_measurement: Micros,
-    purged_early: u64,
-    last_purge: Option<Micros>,
+    /// How many entries were purged before their time, and when the last one was.
+    pub(super) purged_early: u64,
+    pub(super) last_purge: Option<Micros>,
     next_event: Micros,
 }
 
@@ -76,13 +77,6 @@ impl SpaceSearch {
 
     fn takes_from(self, held: u64) -> bool {
         self.level == 0 || (held > self.level && self.ceiling.is_none_or(|ceiling| held <= ceiling))
-    }
-}
-
-impl Expiry {
-    /// Returns how many entries were purged before their time, and when the last one was.
-    pub(super) fn purged_early(&self) -> (u64, Option<Micros>) {
-        (self.purged_early, self.last_purge)
     }
 }
 
@@ -124,10 +118,8 @@ impl Core {
                 self.measure_trash();
             }
             let (excess, for_space) = (self.excess_entries(), self.entries_for_space(demand));
-            self.note_early_purge(
-                excess.len(),
-                "a user, a quota or the cluster has reached its limit on metadata",
-            );
+            let why = "a user, a quota or the cluster has reached its limit on metadata";
+            self.note_early_purge(excess.len(), why);
             self.note_early_purge(for_space.len(), "chunk servers are short of space");
             self.protection.expiry.backlog =
                 [for_space, excess, self.surplus_versions(), self.expired_entries(now_s)].concat();
@@ -148,11 +140,8 @@ impl Core {
         (expiry.purged_early, expiry.last_purge) = (expiry.purged_early + count as u64, Some(now));
         if now >= expiry.next_event {
             expiry.next_event = now.plus_ms(EVENT_EVERY_MS);
-            self.event(
-                Severity::Warning,
-                "trash-purged",
-                &format!("purging the oldest trash early, because {why}"),
-            );
+            let message = format!("purging the oldest trash early, because {why}");
+            self.event(Severity::Warning, "trash-purged", &message);
         }
     }
 

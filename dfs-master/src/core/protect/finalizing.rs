@@ -17,7 +17,7 @@ const CHUNKS_AT_ONCE: usize = 4096;
 const RETRY_MS: u64 = 100;
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+pub(super) enum Step {
     /// With the time of the next attempt.
     Finalizing(Micros),
     /// The record that ends this version is proposed.
@@ -29,22 +29,14 @@ enum Step {
 /// The chunks that one snapshot waits for.
 #[derive(Debug, Default)]
 pub(super) struct Finalizing {
-    pending: Vec<(ChunkId, Step)>,
+    pub(super) pending: Vec<(ChunkId, Step)>,
     /// Valid only while no write capability is issued in the tree.
-    suspended: BTreeSet<ChunkId>,
+    pub(super) suspended: BTreeSet<ChunkId>,
 }
 
 impl Finalizing {
     pub(super) fn add(&mut self, chunks: Vec<ChunkId>) {
         self.pending.extend(chunks.into_iter().map(|chunk| (chunk, Step::Finalizing(Micros(0)))));
-    }
-
-    pub(super) fn pending(&self) -> usize {
-        self.pending.len()
-    }
-
-    pub(super) fn suspended(&self) -> &BTreeSet<ChunkId> {
-        &self.suspended
     }
 }
 

@@ -2,9 +2,8 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{DirectoryId, MIRROR_XATTR, MirrorReport, MirrorState};
-use dfs_proto::status::Status;
 
-use super::{Refusal, Request, refusal};
+use super::{Refusal, Request, not_permitted};
 use crate::core::Core;
 
 /// The most mirrors in a report, and so the most series of their metric.
@@ -14,13 +13,8 @@ const SOURCE_MAX: usize = 256;
 
 impl Core {
     pub(crate) fn mirror_reports(&self) -> Vec<MirrorReport> {
-        self.state
-            .ns
-            .snapshots()
-            .roots()
-            .filter_map(|ino| self.mirror_report(ino))
-            .take(REPORTED_MAX)
-            .collect()
+        let roots = self.state.ns.snapshots().roots();
+        roots.filter_map(|ino| self.mirror_report(ino)).take(REPORTED_MAX).collect()
     }
 
     /// Refuses a user other than root at a target. Its owner is that of the source, from whose mistakes the copies protect.
@@ -28,10 +22,7 @@ impl Core {
         if request.user.is_root() || self.mirror_state(dir).is_none() {
             return Ok(());
         }
-        Err(refusal(
-            Status::NotPermitted,
-            "the directory is the target of a mirror, so only root may do this",
-        ))
+        Err(not_permitted("the directory is the target of a mirror, so only root may do this"))
     }
 
     /// Returns the state of a mirror's target. A clone of a target has a state too, which names another directory.

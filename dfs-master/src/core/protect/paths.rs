@@ -70,10 +70,8 @@ impl<'a> Paths<'a> {
     pub(super) fn shown(&mut self, dir: Ino) -> Vec<u8> {
         let (ns, mut names, mut length) = (self.ns, Vec::<&[u8]>::new(), 0);
         for at in ns.charged_dirs(dir) {
-            let name = ns
-                .inode(at)
-                .ok()
-                .and_then(|inode| self.name_in(inode.parent, at).filter(|_| at != Ino::ROOT));
+            let parent = ns.inode(at).ok().map(|inode| inode.parent);
+            let name = parent.and_then(|parent| self.name_in(parent, at)).filter(|_| at != Ino::ROOT);
             length += 1 + name.map_or(0, <[u8]>::len);
             match name {
                 _ if at == Ino::ROOT => {}

@@ -13,6 +13,7 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 use crate::core::io::ConnId;
+use crate::core::state::State;
 
 /// Files in one message.
 const INOS_MAX: usize = 8192;
@@ -56,6 +57,10 @@ impl Pauses {
         self.sent.insert(self.last_number, sent);
     }
 
+    fn note_name(&mut self, state: &State, session: SessionId) {
+        self.names.extend(state.sessions.get(session).map(|logged| (session, logged.name.to_string())));
+    }
+
     /// Returns the names of the clients that did not respond.
     pub(super) fn unresponsive(&self) -> Vec<String> {
         let name = |session| self.names.get(session).cloned().unwrap_or_else(|| format!("session {session}"));
@@ -75,13 +80,9 @@ impl Core {
                 inos.entry(session).or_default().push(ino);
             }
         }
-        for (session, part) in
-            inos.iter().flat_map(|(session, all)| all.chunks(INOS_MAX).map(|part| (*session, part)))
-        {
-            pauses
-                .names
-                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.to_string())));
-            pauses.add(session, part.to_vec(), self.now.mono);
+        for (session, inos) in inos {
+            pauses.note_name(&self.state, session);
+            inos.chunks(INOS_MAX).for_each(|part| pauses.add(session, part.to_vec(), self.now.mono));
         }
     }
 
@@ -92,10 +93,8 @@ impl Core {
         for sent in pauses.sent.values_mut().filter(|sent| !sent.is_flushed && !sent.is_replaced) {
             if !stuck.is_empty() && sent.inos.iter().any(|ino| stuck.contains(ino)) {
                 sent.is_replaced = true;
-                replacements.push((
-                    sent.session,
-                    sent.inos.iter().copied().filter(|ino| !stuck.contains(ino)).collect(),
-                ));
+                let others = sent.inos.iter().copied().filter(|ino| !stuck.contains(ino));
+                replacements.push((sent.session, others.collect()));
             }
         }
         for (session, inos) in replacements {
@@ -108,13 +107,12 @@ impl Core {
     pub(super) fn drive_pauses(&mut self) -> bool {
         self.skip_stuck_files();
         let mut all = std::mem::take(&mut self.protection.barrier.pauses.sent);
-        let waiting = all
-            .iter_mut()
-            .map(|(number, sent)| self.drive_pause(*number, sent))
-            .filter(|is_done| !is_done)
-            .count();
+        let mut is_done = true;
+        for (number, sent) in &mut all {
+            is_done &= self.drive_pause(*number, sent);
+        }
         self.protection.barrier.pauses.sent = all;
-        waiting == 0
+        is_done
     }
 
     fn drive_pause(&mut self, number: u64, sent: &mut Sent) -> bool {
@@ -156,9 +154,7 @@ impl Core {
         let mut is_done =
             holders.is_empty() || !self.engine.continuations().any(|then| matches!(then, Then::Changes(_)));
         for session in holders {
-            pauses
-                .names
-                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.to_string())));
+            pauses.note_name(&self.state, session);
             let heard = self.coherence.sessions().get(session).map_or(since, |live| live.heard.max(since));
             if now.ms_since(heard) >= UNRESPONSIVE_MS {
                 pauses.unresponsive.insert(session);
@@ -169,19 +165,15 @@ impl Core {
         (is_done && !is_resolving) || planted!(SnapshotSkipsDirRecall)
     }
 
-    pub(crate) fn paused(
-        &mut self,
-        client: &Client,
-        Paused { number, flushed }: Paused,
-    ) -> Result<(), Status> {
+    pub(crate) fn paused(&mut self, client: &Client, report: Paused) -> Result<(), Status> {
+        let Paused { number, flushed } = report;
         let barrier = &mut self.protection.barrier;
         let is_ours = |sent: &&mut Sent| sent.last.is_some_and(|(_, conn)| conn == client.caller.conn);
         if let Some(sent) = barrier.pauses.sent.get_mut(&number).filter(is_ours) {
             (sent.is_understood, sent.is_flushed) = (true, sent.is_flushed || flushed);
             barrier.wake();
         }
-        self.reply(client.caller, &Done {});
-        Ok(())
+        self.respond(client.caller, &Done {})
     }
 
     pub(super) fn end_pauses(&mut self) {

@@ -13,7 +13,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use super::paths::Paths;
-use super::{Refusal, Request, Step, refusal};
+use super::{Refusal, Request, Step, not_permitted, refusal};
 use crate::core::Core;
 use crate::core::engine::request::decode;
 use crate::core::fs::recount::{Demand, Requester};
@@ -35,11 +35,8 @@ impl Request {
 }
 
 impl Core {
-    pub(super) fn show_usage(
-        &mut self,
-        request: &Request,
-        ShowUsage { ino, below, changed_before, .. }: ShowUsage,
-    ) -> Result<(), Refusal> {
+    pub(super) fn show_usage(&mut self, request: &Request, show: ShowUsage) -> Result<(), Refusal> {
+        let ShowUsage { ino, below, changed_before, .. } = show;
         self.check_visible(request, ino)?;
         let ns = &self.state.ns;
         let in_snapshot =
@@ -62,32 +59,26 @@ impl Core {
                 report.subdirectories.push((entry.name.into(), entry.ino, ns.usage(entry.ino)?));
             }
         }
-        self.reply(request.caller, &report);
-        Ok(())
+        self.respond(request.caller, &report)
     }
 
-    pub(super) fn set_quota(
-        &mut self,
-        request: &Request,
-        SetQuota { subject, limit }: SetQuota,
-    ) -> Result<(), Refusal> {
+    pub(super) fn set_quota(&mut self, request: &Request, set: SetQuota) -> Result<(), Refusal> {
+        let SetQuota { subject, limit } = set;
         let top = self.top_of(request);
         let scope = if let Subject::Directory(dir) = subject { dir } else { top };
         self.tool_confinement(request.caller, request.limits).change(&[scope])?;
         self.state.ns.live_dir(scope)?;
         if !request.user.is_root() {
-            return Err(refusal(Status::NotPermitted, "only root or an administrator may change quotas"));
+            return Err(not_permitted("only root or an administrator may change quotas"));
         }
         if !request.is_unconfined() && scope == top {
             let why = "this mount or credential may change only the quotas of directories below its root";
-            return Err(refusal(Status::NotPermitted, why));
+            return Err(not_permitted(why));
         }
         let is_new = limit != Limit::default() && self.state.ns.limit(subject) == Limit::default();
         if is_new && self.state.ns.quotas.len() >= QUOTAS_MAX {
-            return Err(refusal(
-                Status::TooBig,
-                format!("the cluster already has {QUOTAS_MAX} quotas; remove one first"),
-            ));
+            let why = format!("the cluster already has {QUOTAS_MAX} quotas; remove one first");
+            return Err(refusal(Status::TooBig, why));
         }
         let value = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let (label, bytes, inodes) = (self.subject_label(subject), value(limit.bytes), value(limit.inodes));
@@ -138,10 +129,9 @@ impl Core {
             }
             ListQuotas::Of(own) if self.may_see(request, own) => (vec![own], None),
             ListQuotas::Of(_) => {
-                return Err(refusal(
-                    Status::NotPermitted,
-                    "only root, with a credential that has no export, may see or change other users' quotas",
-                ));
+                let why =
+                    "only root, with a credential that has no export, may see or change other users' quotas";
+                return Err(not_permitted(why));
             }
             ListQuotas::All { after } => {
                 let rest = self.live_quotas().filter(|subject| Some(*subject) > after);
@@ -157,8 +147,7 @@ impl Core {
                 (page, next)
             }
             ListQuotas::Owners { .. } => {
-                return Err(refusal(
-                    Status::NotPermitted,
+                return Err(not_permitted(
                     "only administrators and monitors may list all owners; `dfs quota show --user NAME` shows your own usage",
                 ));
             }
@@ -174,8 +163,7 @@ impl Core {
             QuotaReport { subject, path: path.into(), limit: ns.limit(subject), usage: ns.used_by(subject) }
         };
         let list = QuotaList { quotas: subjects.into_iter().map(report).collect(), next };
-        self.reply(request.caller, &list);
-        Ok(())
+        self.respond(request.caller, &list)
     }
 
     /// Defers a restore or a clone that might not fit, until the usage of the quotas that it adds to is exact. The
@@ -276,11 +264,8 @@ impl Core {
             if self.fs_decide(|fs, cx| fs.recounts().recount_once(cx, subject)) {
                 self.protection.full_quotas.insert(subject);
                 let label = self.subject_label(subject);
-                self.event(
-                    Severity::Warning,
-                    "quota-reached",
-                    &format!("a quota is full; see `dfs quota show {label}`"),
-                );
+                let message = format!("a quota is full; see `dfs quota show {label}`");
+                self.event(Severity::Warning, "quota-reached", &message);
             }
         }
     }

@@ -3,19 +3,15 @@
 //! A snapshot's name contains its period, so a period gets one even across failovers. Retention is by count, so a wrong
 //! date deletes at most one snapshot per jump.
 
-use std::collections::BTreeMap;
-
-use dfs_proto::words::date;
-
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{SNAPSHOTS_PER_DIR_MAX, Schedule, SetSchedule, SnapshotKind};
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
-use dfs_proto::words::printable_bytes;
+use dfs_proto::words::{date, printable_bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::snapshots::{explain, new_snapshot};
 use super::{AUTHORITY_VERSION, Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::state::namespace::{Guarded, Namespace, Setting, Snapshot};
@@ -31,18 +27,6 @@ const DAY_S: u64 = 24 * HOUR_S;
 const FIRST_MONDAY_S: u64 = 4 * DAY_S;
 /// The last second that has a four-digit year.
 const LAST_S: u64 = 253_402_300_799;
-
-#[derive(Debug, Default)]
-pub(super) struct Scheduler {
-    /// The directories whose last attempt failed, with the time of the next one.
-    failed: BTreeMap<Ino, Micros>,
-}
-
-impl Scheduler {
-    pub(super) fn failing(&self) -> u64 {
-        self.failed.len() as u64
-    }
-}
 
 fn counts(schedule: Schedule) -> [(SnapshotKind, u16); 4] {
     use SnapshotKind::{Daily, Hourly, Monthly, Weekly};
@@ -74,11 +58,8 @@ fn due_name(ns: &Namespace, root: Ino, kind: SnapshotKind, period: &Name) -> Opt
     let (snapshots, authority) = (ns.snapshots(), ns.authority_of(Guarded::Schedule(root)));
     let is_of_period =
         |it: &&Snapshot| it.name == *period || (it.kind == kind && it.name.starts_with(period));
-    if snapshots
-        .listed(root)
-        .filter(is_of_period)
-        .any(|it| ns.authority_of(Guarded::Snapshot(it.id)) >= authority)
-    {
+    let mut taken = snapshots.listed(root).filter(is_of_period);
+    if taken.any(|it| ns.authority_of(Guarded::Snapshot(it.id)) >= authority) {
         return None;
     }
     let numbered =
@@ -114,7 +95,7 @@ impl Core {
             self.path_label(dir)
         );
         self.propose_setting(request, setting, Step::Reply(request.caller, event))?;
-        self.protection.scheduler.failed.remove(&dir);
+        self.protection.failed_schedules.remove(&dir);
         Ok(())
     }
 
@@ -127,13 +108,13 @@ impl Core {
         let (ns, names) = (&self.state.ns, names_at(self.now.wall.sec));
         let is_scheduled =
             |dir: &Ino| ns.snapshots().schedules.contains_key(dir) && ns.live_dir(*dir).is_ok();
-        self.protection.scheduler.failed.retain(|dir, _| is_scheduled(dir));
+        self.protection.failed_schedules.retain(|dir, _| is_scheduled(dir));
         let (mut due, mut surplus) = (Vec::new(), Vec::new());
         for (root, schedule) in self.live_schedules() {
             let authority = ns.authority_of(Guarded::Schedule(root));
             let may_delete = |it: &Snapshot| ns.authority_of(Guarded::Snapshot(it.id)) <= authority;
             let may_try =
-                self.protection.scheduler.failed.get(&root).is_none_or(|retry| self.now.mono >= *retry);
+                self.protection.failed_schedules.get(&root).is_none_or(|retry| self.now.mono >= *retry);
             for ((kind, count), name) in
                 counts(schedule).into_iter().zip(&names).filter(|((_, count), _)| *count > 0)
             {
@@ -142,15 +123,8 @@ impl Core {
                 let oldest = taken.iter().take(taken.len().saturating_sub(usize::from(count)));
                 surplus.extend(oldest.map(|snapshot| (snapshot.id, root, snapshot.name.clone())));
                 if may_try && let Some((name, token)) = due_name(ns, root, kind, name) {
-                    due.push(NewSnapshot {
-                        root,
-                        name,
-                        kind,
-                        token,
-                        writable: Vec::new(),
-                        unresponsive: Vec::new(),
-                        creator: ns.creators.schedules.get(&root).copied().unwrap_or(0),
-                    });
+                    let creator = ns.creators.schedules.get(&root).copied().unwrap_or(0);
+                    due.push(new_snapshot(root, name, kind, token, creator));
                 }
             }
         }
@@ -172,7 +146,7 @@ impl Core {
     }
 
     fn queue_scheduled(&mut self, snapshot: NewSnapshot) -> Result<(), Refusal> {
-        self.state.check_snapshot(&snapshot).map_err(super::snapshots::explain)?;
+        self.state.check_snapshot(&snapshot).map_err(explain)?;
         let gid = self.state.ns.inode(snapshot.root)?.gid;
         self.check_snapshot_limits(&snapshot, gid)?;
         let authority = self.state.ns.authority_of(Guarded::Schedule(snapshot.root));
@@ -197,7 +171,7 @@ impl Core {
         result: Result<Vec<String>, Refusal>,
     ) {
         let label = format!("snapshot {} of {}", printable_bytes(name), self.path_label(root));
-        let failed = &mut self.protection.scheduler.failed;
+        let failed = &mut self.protection.failed_schedules;
         failed.remove(&root);
         match result {
             Ok(unresponsive) if unresponsive.is_empty() => {

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::Done;
+use dfs_proto::meta::{Done, Name};
 use dfs_proto::previous;
 use dfs_proto::protect::{
-    COUNTED_INOS_MAX, CopyingDisks, CountSnapshots, CreateSnapshot, DeleteSnapshot, ListSnapshots,
-    SNAPSHOTS_DIR, SNAPSHOTS_PER_DIR_MAX, SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
-    SnapshotSpace,
+    COUNTED_INOS_MAX, CopyingDisks, CountSnapshots, CreateSnapshot, ListSnapshots, SNAPSHOTS_DIR,
+    SNAPSHOTS_PER_DIR_MAX, SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport, SnapshotSpace,
 };
 use dfs_proto::status::Status;
 use dfs_proto::words::printable_bytes;
@@ -42,6 +41,17 @@ pub(super) fn explain(status: Status) -> Refusal {
     }
 }
 
+/// Returns a snapshot that has yet to pass the barrier, which fills in its writable chunks and unresponsive clients.
+pub(super) fn new_snapshot(
+    root: Ino,
+    name: Name,
+    kind: SnapshotKind,
+    token: u64,
+    creator: u32,
+) -> NewSnapshot {
+    NewSnapshot { root, name, kind, token, writable: Vec::new(), unresponsive: Vec::new(), creator }
+}
+
 impl Totals for HeldSpace {
     fn count(&mut self, state: &State, from: Cursor, spent: &mut u64) -> Option<Cursor> {
         state.count_space(from, spent, self)
@@ -67,27 +77,23 @@ impl Core {
         }
     }
 
-    pub(super) fn create_snapshot(
-        &mut self,
-        request: &Request,
-        create: CreateSnapshot,
-    ) -> Result<(), Refusal> {
-        let CreateSnapshot { root, name, token } = create;
-        let kind = if name.is_some() { SnapshotKind::Manual } else { SnapshotKind::Temporary };
-        if kind == SnapshotKind::Manual {
-            self.check_owner(request, root)?;
-        } else {
-            self.check_clone_source(request, root)?;
+    /// Checks that the request may create or delete a snapshot of this kind.
+    fn check_snapshot_rights(&self, request: &Request, root: Ino, kind: SnapshotKind) -> Result<(), Refusal> {
+        if kind != SnapshotKind::Temporary {
+            return self.check_owner(request, root);
         }
-        let snapshot = NewSnapshot {
-            root,
-            name: name.unwrap_or_default(),
-            kind,
-            token,
-            writable: Vec::new(),
-            unresponsive: Vec::new(),
-            creator: request.user.uid,
-        };
+        self.tool_confinement(request.caller, request.limits).change(&[root])?;
+        if !request.user.owns(&self.state.ns.inode(root)?) {
+            self.state.ns.access(root, READ, &request.user)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn create_snapshot(&mut self, request: &Request, new: CreateSnapshot) -> Result<(), Refusal> {
+        let CreateSnapshot { root, name, token } = new;
+        let kind = if name.is_some() { SnapshotKind::Manual } else { SnapshotKind::Temporary };
+        self.check_snapshot_rights(request, root, kind)?;
+        let snapshot = new_snapshot(root, name.unwrap_or_default(), kind, token, request.user.uid);
         if self.state.ns.snapshots().with_token(root, token).is_some() {
             self.reply_created(request.caller, &snapshot);
             return Ok(());
@@ -98,12 +104,6 @@ impl Core {
         }
         self.check_snapshot_limits(&snapshot, request.user.gid)?;
         Ok(self.queue_snapshot(snapshot, request.authority, Some(request.caller))?)
-    }
-
-    fn check_clone_source(&self, request: &Request, root: Ino) -> Result<(), Status> {
-        self.tool_confinement(request.caller, request.limits).change(&[root])?;
-        let ns = &self.state.ns;
-        if request.user.owns(&ns.inode(root)?) { Ok(()) } else { ns.access(root, READ, &request.user) }
     }
 
     pub(super) fn report_snapshot(&mut self, job: &Job, result: Result<(), Refusal>) {
@@ -123,11 +123,8 @@ impl Core {
                 self.reply_created(caller, &job.snapshot);
             }
             Err(Refusal(status, why)) => {
-                self.event(
-                    Severity::Warning,
-                    "snapshot-failed",
-                    &format!("{}: {why}", self.path_label(root)),
-                );
+                let message = format!("{}: {why}", self.path_label(root));
+                self.event(Severity::Warning, "snapshot-failed", &message);
                 self.fail_with(caller, status, why);
             }
         }
@@ -140,44 +137,27 @@ impl Core {
         };
         let unresponsive = snapshot.unresponsive.clone();
         let snapshot = self.snapshot_report(caller, snapshot, &mut Paths::new(ns, [new.root]));
-        let created = SnapshotCreated {
-            snapshot,
-            unresponsive,
-            is_hidden: ns.child(new.root, SNAPSHOTS_DIR).is_some(),
-        };
-        self.reply_when_durable(caller, &created);
+        let is_hidden = ns.child(new.root, SNAPSHOTS_DIR).is_some();
+        self.reply_when_durable(caller, &SnapshotCreated { snapshot, unresponsive, is_hidden });
     }
 
-    pub(super) fn delete_snapshot(
-        &mut self,
-        request: &Request,
-        DeleteSnapshot { id }: DeleteSnapshot,
-    ) -> Result<(), Refusal> {
+    pub(super) fn delete_snapshot(&mut self, request: &Request, id: u64) -> Result<(), Refusal> {
         let Some(snapshot) = self.state.ns.snapshots().get(id) else {
             self.reply_when_durable(request.caller, &Done {});
             return Ok(());
         };
         self.check_deletion(request, snapshot)?;
+        let (root, name) = (snapshot.root, printable_bytes(&snapshot.name));
         let event = match snapshot.kind {
             SnapshotKind::Temporary => String::new(),
-            _ => format!(
-                "snapshot delete {} {}",
-                self.path_label(snapshot.root),
-                printable_bytes(&snapshot.name)
-            ),
+            _ => format!("snapshot delete {} {name}", self.path_label(root)),
         };
-        self.propose_step(
-            ProtectCommand::DeleteSnapshots { ids: vec![id] },
-            Step::Reply(request.caller, event),
-        )
+        let command = ProtectCommand::DeleteSnapshots { ids: vec![id] };
+        self.propose_step(command, Step::Reply(request.caller, event))
     }
 
     fn check_deletion(&self, request: &Request, snapshot: &Snapshot) -> Result<(), Refusal> {
-        if snapshot.kind == SnapshotKind::Temporary {
-            self.check_clone_source(request, snapshot.root)?;
-        } else {
-            self.check_owner(request, snapshot.root)?;
-        }
+        self.check_snapshot_rights(request, snapshot.root, snapshot.kind)?;
         let needed = self.state.ns.authority_of(Guarded::Snapshot(snapshot.id));
         request.authority.require(needed).map_err(|needed| protected_by(needed, "it was taken or scheduled"))
     }
@@ -213,8 +193,7 @@ impl Core {
             held: inos.into_iter().map(held).collect(),
             freed: totals.freed_by(&self.state.ns, &removed),
         };
-        self.reply(request.caller, &space);
-        Ok(())
+        self.respond(request.caller, &space)
     }
 
     fn copying_disks(&self) -> Option<CopyingDisks> {
@@ -240,16 +219,11 @@ impl Core {
             |it: &&Snapshot| it.kind != SnapshotKind::Temporary && (it.root == dir || is_below(it.root));
         let page: Vec<&Snapshot> = ns.snapshots().iter_from(from).filter(is_listed).take(PAGE).collect();
         let mut paths = Paths::new(ns, page.iter().map(|snapshot| snapshot.root));
-        let snapshots: Vec<SnapshotReport> = page
-            .into_iter()
-            .map(|snapshot| self.snapshot_report(request.caller, snapshot, &mut paths))
-            .collect();
+        let report = |snapshot| self.snapshot_report(request.caller, snapshot, &mut paths);
+        let snapshots: Vec<SnapshotReport> = page.into_iter().map(report).collect();
         let next = snapshots.get(PAGE - 1).map(|last| last.id + 1);
         let schedule = ns.snapshots().schedules.get(&dir).copied().unwrap_or_default();
-        self.reply(
-            request.caller,
-            &SnapshotList { schedule, snapshots, next, copying: self.copying_disks() },
-        );
-        Ok(())
+        let list = SnapshotList { schedule, snapshots, next, copying: self.copying_disks() };
+        self.respond(request.caller, &list)
     }
 }

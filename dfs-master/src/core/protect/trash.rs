@@ -22,11 +22,8 @@ use crate::core::state::protect::ProtectCommand;
 const RECORD_STEPS: usize = 65_536;
 
 impl Core {
-    pub(super) fn set_trash(
-        &mut self,
-        request: &Request,
-        SetTrash { dir, keep_s }: SetTrash,
-    ) -> Result<(), Refusal> {
+    pub(super) fn set_trash(&mut self, request: &Request, set: SetTrash) -> Result<(), Refusal> {
+        let SetTrash { dir, keep_s } = set;
         self.check_owner(request, dir)?;
         let keep = match keep_s {
             None => "inherit".to_owned(),
@@ -94,15 +91,17 @@ impl Core {
         entries.iter().map(check).collect()
     }
 
-    pub(super) fn restore_trash(
-        &mut self,
-        request: Request,
-        RestoreTrash { entries }: RestoreTrash,
-    ) -> Result<(), Refusal> {
-        if entries.len() > TRASH_BATCH {
-            return Err(Status::TooLarge.into());
+    /// Checks a request to restore or purge `count` entries.
+    fn check_trash_batch(&self, request: &Request, count: usize) -> Result<(), Status> {
+        if count > TRASH_BATCH {
+            return Err(Status::TooLarge);
         }
-        self.tool_confinement(request.caller, request.limits).writable()?;
+        self.tool_confinement(request.caller, request.limits).writable()
+    }
+
+    pub(super) fn restore_trash(&mut self, request: Request, restore: RestoreTrash) -> Result<(), Refusal> {
+        let entries = restore.entries;
+        self.check_trash_batch(&request, entries.len())?;
         self.check_no_snapshot_in_progress()?;
         let ns = &self.state.ns;
         let is_due = |entry: &Undelete| {
@@ -112,10 +111,8 @@ impl Core {
             !is_refused && ns.child(entry.parent, &entry.name).is_none()
         };
         let checked = entries.iter().zip(self.check_restores(&request, &entries));
-        let mut allowed: Vec<Undelete> = checked
-            .filter(|(entry, result)| result.is_ok() && is_due(entry))
-            .map(|(entry, _)| entry.clone())
-            .collect();
+        let due = checked.filter(|(entry, result)| result.is_ok() && is_due(entry));
+        let mut allowed: Vec<Undelete> = due.map(|(entry, _)| entry.clone()).collect();
         // The others get `Recovering`, and the caller repeats the request.
         allowed.truncate(self.affordable(allowed.iter().map(|entry| entry.id)));
         if allowed.is_empty() {
@@ -157,15 +154,9 @@ impl Core {
         ids.retain(|id| !ns.trash().get(*id).is_some_and(|entry| is_needed(entry.ino)));
     }
 
-    pub(super) fn purge_trash(
-        &mut self,
-        request: &Request,
-        PurgeTrash { mut ids }: PurgeTrash,
-    ) -> Result<(), Refusal> {
-        if ids.len() > TRASH_BATCH {
-            return Err(Status::TooLarge.into());
-        }
-        self.tool_confinement(request.caller, request.limits).writable()?;
+    pub(super) fn purge_trash(&mut self, request: &Request, purge: PurgeTrash) -> Result<(), Refusal> {
+        let mut ids = purge.ids;
+        self.check_trash_batch(request, ids.len())?;
         let (ns, mut reach) = (&self.state.ns, Reach::new(&self.state.ns, request));
         ids.retain(|id| ns.trash().get(*id).is_some_and(|entry| reach.may_purge(entry)));
         let mut entries = ids.iter().filter_map(|id| ns.trash().get(*id));

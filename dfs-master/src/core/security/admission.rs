@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use super::Denial;
 use crate::core::Core;
 use crate::core::io::ConnId;
+use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::Command;
 use crate::core::state::security::{Limits, SecurityCommand};
 
@@ -48,11 +49,10 @@ impl Core {
     /// The status and explanation of the refusal.
     pub fn admit_driver_request(&self, conn: ConnId) -> Result<(), (Status, String)> {
         if self.authn(conn).role() == Some(PrincipalRole::Master) {
-            Ok(())
-        } else {
-            self.admit_peer(conn)?;
-            self.check_not_suspended(self.authn(conn)).map_err(|why| (Status::Recovering, why))
+            return Ok(());
         }
+        self.admit_peer(conn)?;
+        self.check_not_suspended(self.authn(conn)).map_err(|why| (Status::Recovering, why))
     }
 
     /// Checks a request for the sealing keys of `dir`, and returns whether every running gateway can read sealed records.
@@ -146,12 +146,9 @@ impl Core {
                 Suspicion::ReadOnly | Suspicion::Stranded => return false,
                 Suspicion::Silent | Suspicion::Corrupt { .. } | Suspicion::Missing | Suspicion::Pending => {}
             }
+            let is_inside = |at: ChunkSlot| self.state.ns.is_in_subtree(limits.subtree, at.ino);
             let meta = report.chunk.and_then(|chunk| Some((chunk, self.state.chunks.get(chunk)?)));
-            meta.is_some_and(|(chunk, meta)| {
-                self.state
-                    .visible_slots(chunk, &meta)
-                    .any(|at| self.state.ns.is_in_subtree(limits.subtree, at.ino))
-            })
+            meta.is_some_and(|(chunk, meta)| self.state.visible_slots(chunk, &meta).any(is_inside))
         });
     }
 

@@ -25,6 +25,9 @@ use crate::core::{Core, Effect};
 /// Credentials in one part of a list.
 const LIST_PART: usize = 1024;
 
+/// The record for an admin's change, with notes on its consequences, or why the change is refused.
+pub(super) type OrderPlan = Result<(SecurityCommand, Vec<String>), String>;
+
 /// The driver's form of a join, once it has checked the key and hashed the secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Redeem {
@@ -87,9 +90,8 @@ impl Core {
                 match usable.and_then(|()| check_name(&name)).and_then(|()| self.check_manageable()) {
                     Ok(()) => {
                         let command = Command::Security(SecurityCommand::Join { token, principal, name });
-                        return self
-                            .propose(None, command, Then::Again(caller, Bytes::copy_from_slice(body)))
-                            .map(drop);
+                        let then = Then::Again(caller, Bytes::copy_from_slice(body));
+                        return self.propose(None, command, then).map(drop);
                     }
                     Err(why) => Err(why),
                 }
@@ -104,19 +106,14 @@ impl Core {
     pub(crate) fn reissue(&mut self, caller: Caller, Reissue { identity }: Reissue) -> Result<(), Status> {
         let (peer, trust) = (Authn::Principal(identity), self.security().trust(Some(identity.role)));
         if let Err(why) = trust.check_new(peer).and_then(|()| self.check_not_suspended(peer)) {
-            self.reply(caller, &Redeemed::Err(why));
-            return Ok(());
+            return self.respond(caller, &Redeemed::Err(why));
         }
         let certified =
             self.security().principals.get(&identity.principal).ok_or(Status::NotFound)?.certified;
         let generation = certified.max(identity.generation).checked_add(1).ok_or(Status::TooBig)?;
         let command = SecurityCommand::Certify { principal: identity.principal, generation };
-        self.propose(
-            None,
-            Command::Security(command),
-            Then::Certified(caller, Identity { generation, ..identity }),
-        )?;
-        Ok(())
+        let then = Then::Certified(caller, Identity { generation, ..identity });
+        self.propose(None, Command::Security(command), then).map(drop)
     }
 
     /// Subscribes a connection to the security settings, and tells its peer its export and the age of its key.
@@ -134,11 +131,8 @@ impl Core {
         // A clock that went back also makes the key due, which resets its age.
         let age_s = known.map_or(0, |known| known.renewed_s.abs_diff(self.now.wall.sec));
         let renew_in_ms = self.config.renew_after_ms.saturating_sub(age_s.saturating_mul(1000));
-        self.reply(
-            caller,
-            &Entitlement { export: self.export_of(limits), renew_in_ms, squash_groups: limits.groups },
-        );
-        Ok(())
+        let export = self.export_of(limits);
+        self.respond(caller, &Entitlement { export, renew_in_ms, squash_groups: limits.groups })
     }
 
     /// Returns the command that retires a principal's older keys, if `identity` is newer than the log knows.
@@ -177,10 +171,8 @@ impl Core {
             connections: connections.get(id).copied().unwrap_or(0),
         });
         let credentials = credentials.collect();
-        let usable = security
-            .tokens
-            .iter()
-            .filter(|(_, it)| request.from.is_none() && it.check(self.now.wall.sec).is_ok());
+        let tokens = security.tokens.iter().filter(|_| request.from.is_none());
+        let usable = tokens.filter(|(_, it)| it.check(self.now.wall.sec).is_ok());
         let tokens = usable.map(|(hash, it)| TokenReport {
             id: PrincipalId(hash.short()),
             role: it.role,
@@ -202,30 +194,23 @@ impl Core {
     }
 
     pub(crate) fn revoke(&mut self, caller: Caller, request: Revoke) -> Result<(), Status> {
-        let (description, plan) = match request {
-            Revoke::Credential(id) => (format!("credential revoke {id}"), self.plan_revocation(caller, id)),
+        match request {
+            Revoke::Credential(id) => {
+                self.order(caller, &format!("credential revoke {id}"), self.plan_revocation(caller, id))
+            }
             Revoke::Token(id) => {
                 let hash = self.state.security.tokens.keys().find(|hash| hash.short() == id.0);
                 let plan = hash.map(|hash| (SecurityCommand::RevokeToken(*hash), Vec::new()));
-                (
-                    format!("token revoke {id}"),
-                    plan.ok_or_else(|| format!("there is no token {id}; see `dfs token list`")),
-                )
+                let plan = plan.ok_or_else(|| format!("there is no token {id}; see `dfs token list`"));
+                self.order(caller, &format!("token revoke {id}"), plan)
             }
-        };
-        self.order(caller, &description, plan)
+        }
     }
 
-    fn plan_revocation(
-        &self,
-        caller: Caller,
-        id: PrincipalId,
-    ) -> Result<(SecurityCommand, Vec<String>), String> {
+    fn plan_revocation(&self, caller: Caller, id: PrincipalId) -> OrderPlan {
         let security = self.security();
-        let principal = security
-            .principals
-            .get(&id)
-            .ok_or_else(|| format!("there is no credential {id}; see `dfs credential list`"))?;
+        let unknown = || format!("there is no credential {id}; see `dfs credential list`");
+        let principal = security.principals.get(&id).ok_or_else(unknown)?;
         if self.authn(caller.conn).principal() == Some(id) {
             return Err("this command is using that credential; join with a new admin token, and revoke it from there".to_owned());
         }
@@ -249,12 +234,7 @@ impl Core {
     }
 
     /// Logs an admin's change, or refuses it.
-    pub(super) fn order(
-        &mut self,
-        caller: Caller,
-        description: &str,
-        plan: Result<(SecurityCommand, Vec<String>), String>,
-    ) -> Result<(), Status> {
+    pub(super) fn order(&mut self, caller: Caller, description: &str, plan: OrderPlan) -> Result<(), Status> {
         match self.check_manageable().and(plan) {
             Ok((command, notes)) => {
                 self.log_bootstrap()?;

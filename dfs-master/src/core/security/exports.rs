@@ -40,23 +40,13 @@ type Rewritten = Result<Option<Vec<u8>>, Status>;
 
 impl Core {
     pub(crate) fn confinement(&self, limits: Limits, session: SessionId) -> Confinement<'_> {
-        let root = self.export_of(limits).root;
-        Confinement {
-            ns: &self.state.ns,
-            grants: self.coherence.grants(),
-            limits,
-            root,
-            session,
-            relayed: None,
-        }
+        let (ns, grants, root) = (&self.state.ns, self.coherence.grants(), self.export_of(limits).root);
+        Confinement { ns, grants, limits, root, session, relayed: None }
     }
 
     pub(crate) fn tool_confinement(&self, caller: Caller, limits: Limits) -> Confinement<'_> {
-        let peer = self.engine.link(caller.conn).map(|link| &link.peer);
-        Confinement {
-            relayed: peer.filter(|peer| peer.relayed.is_some()),
-            ..self.confinement(limits, SessionId(0))
-        }
+        let relayed = self.engine.link(caller.conn).map(|link| &link.peer).filter(|it| it.relayed.is_some());
+        Confinement { relayed, ..self.confinement(limits, SessionId(0)) }
     }
 
     pub(crate) fn export_of(&self, limits: Limits) -> Export {
@@ -82,6 +72,12 @@ impl Confinement<'_> {
     /// Checks a request of an open session.
     #[expect(clippy::too_many_lines, reason = "a table with one rule for each operation")]
     pub(crate) fn check(self, op: Op, body: &[u8]) -> Rewritten {
+        /// Maps the user of a request, and checks its change of the inodes in these fields.
+        macro_rules! change {
+($request:ty, $($ino:ident),+) => {
+rewrite(body, |it: &mut $request| self.by(&mut it.creds).change(&[$(it.$ino),+]))
+};
+}
         let Some(op) = InodeOp::of(op) else { return Ok(None) };
         match op {
             InodeOp::StatfsAt => inspect(body, |it: StatfsAt| self.inside(it.ino)),
@@ -116,52 +112,26 @@ impl Confinement<'_> {
             InodeOp::ListKeys => inspect(body, |it: meta::ListKeys| self.data(it.dir, READ)),
             InodeOp::PathOf => inspect(body, |it: meta::PathOf| self.path_of(it)),
 
-            InodeOp::Setattr => {
-                rewrite(body, |it: &mut meta::Setattr| self.by(&mut it.creds).change(&[it.ino]))
-            }
-            InodeOp::Setxattr => {
-                rewrite(body, |it: &mut meta::Setxattr| self.by(&mut it.creds).change(&[it.ino]))
-            }
-            InodeOp::Removexattr => {
-                rewrite(body, |it: &mut meta::Removexattr| self.by(&mut it.creds).change(&[it.ino]))
-            }
+            InodeOp::Setattr => change!(meta::Setattr, ino),
+            InodeOp::Setxattr => change!(meta::Setxattr, ino),
+            InodeOp::Removexattr => change!(meta::Removexattr, ino),
             InodeOp::Create => rewrite(body, |it: &mut meta::Create| self.by(&mut it.creds).create(it)),
-            InodeOp::CreateUnnamed => {
-                rewrite(body, |it: &mut meta::CreateUnnamed| self.by(&mut it.creds).change(&[it.parent]))
-            }
-            InodeOp::CreateStaged => {
-                rewrite(body, |it: &mut meta::CreateStaged| self.by(&mut it.creds).change(&[it.parent]))
-            }
+            InodeOp::CreateUnnamed => change!(meta::CreateUnnamed, parent),
+            InodeOp::CreateStaged => change!(meta::CreateStaged, parent),
             InodeOp::ChargeUpload => rewrite(body, |it: &mut meta::ChargeUpload| {
                 self.by(&mut it.creds).by(&mut it.keeper).upload(it.dir, it.parent)
             }),
             InodeOp::JoinUpload => rewrite(body, |it: &mut meta::JoinUpload| {
                 self.by(&mut it.creds).by(&mut it.keeper).upload(it.dir, it.parent)
             }),
-            InodeOp::Publish => {
-                rewrite(body, |it: &mut meta::Publish| self.by(&mut it.creds).change(&[it.ino, it.parent]))
-            }
-            InodeOp::Mkdir => {
-                rewrite(body, |it: &mut meta::Mkdir| self.by(&mut it.creds).change(&[it.parent]))
-            }
-            InodeOp::Mknod => {
-                rewrite(body, |it: &mut meta::Mknod| self.by(&mut it.creds).change(&[it.parent]))
-            }
-            InodeOp::Symlink => {
-                rewrite(body, |it: &mut meta::Symlink| self.by(&mut it.creds).change(&[it.parent]))
-            }
-            InodeOp::Unlink | InodeOp::Rmdir => {
-                rewrite(body, |it: &mut RemoveName<false>| self.by(&mut it.creds).change(&[it.parent]))
-            }
-            InodeOp::UnlinkIf => {
-                rewrite(body, |it: &mut meta::UnlinkIf| self.by(&mut it.creds).change(&[it.parent, it.ino]))
-            }
-            InodeOp::Link | InodeOp::LinkUnnamed => {
-                rewrite(body, |it: &mut meta::Link| self.by(&mut it.creds).change(&[it.ino, it.parent]))
-            }
-            InodeOp::Rename | InodeOp::RenameWhiteout => rewrite(body, |it: &mut meta::Rename| {
-                self.by(&mut it.creds).change(&[it.parent, it.new_parent])
-            }),
+            InodeOp::Publish => change!(meta::Publish, ino, parent),
+            InodeOp::Mkdir => change!(meta::Mkdir, parent),
+            InodeOp::Mknod => change!(meta::Mknod, parent),
+            InodeOp::Symlink => change!(meta::Symlink, parent),
+            InodeOp::Unlink | InodeOp::Rmdir => change!(RemoveName<false>, parent),
+            InodeOp::UnlinkIf => change!(meta::UnlinkIf, parent, ino),
+            InodeOp::Link | InodeOp::LinkUnnamed => change!(meta::Link, ino, parent),
+            InodeOp::Rename | InodeOp::RenameWhiteout => change!(meta::Rename, parent, new_parent),
 
             InodeOp::Open => rewrite(body, |it: &mut meta::Open| {
                 self.by(&mut it.creds).open(it.ino, it.access, it.truncate)
@@ -228,11 +198,8 @@ impl Confinement<'_> {
             return Ok(());
         }
         self.ns.inode(ino)?;
-        if self.ns.reaches_squashed((self.limits.squash, &self.limits.groups), self.root, ino) {
-            Ok(())
-        } else {
-            Err(Status::Access)
-        }
+        let is_reached = self.ns.reaches_squashed((self.limits.squash, &self.limits.groups), self.root, ino);
+        if is_reached { Ok(()) } else { Err(Status::Access) }
     }
 
     pub(crate) fn writable(self) -> Result<(), Status> {
@@ -257,10 +224,7 @@ impl Confinement<'_> {
             self.writable()?;
         }
         let is_open = || match right {
-            WRITE => {
-                self.grants.is_open(ino, self.session, true)
-                    || self.grants.held(ino, self.session).kind == GrantKind::Write
-            }
+            WRITE => self.grants.may_write(ino, self.session),
             _ => self.grants.is_open_to_read(ino, self.session),
         };
         let is_allowed = self.limits.squash == Squash::None

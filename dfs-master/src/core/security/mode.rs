@@ -5,8 +5,8 @@ use dfs_proto::security::{
     Authn, DataPath, Mode, PrincipalRole, Revocations, SecurityReport, SetSecurity, Trust, TrustChanged,
 };
 use dfs_proto::status::Status;
-use serde::Serialize;
 
+use super::credentials::OrderPlan;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
@@ -54,10 +54,8 @@ impl Core {
     fn plaintext_peers(&self) -> Vec<String> {
         let (state, missing) = (&self.state, self.masters_to_join());
         let masters = (missing > 0).then(|| self.describe_masters_to_join());
-        let servers = state
-            .servers
-            .iter()
-            .filter(|it| !self.replicas().is_gone(it.num) && state.security.owner_of(it.info.id).is_none());
+        let servers = state.servers.iter().filter(|it| !self.replicas().is_gone(it.num));
+        let servers = servers.filter(|it| state.security.owner_of(it.info.id).is_none());
         let clients = state.sessions.iter().filter(|(id, _)| !state.session_owners.contains_key(id));
         let mut all = (masters.into_iter())
             .chain(servers.map(|server| format!("chunk server {}", self.server_label(server.num))))
@@ -81,7 +79,7 @@ impl Core {
         }
     }
 
-    fn plan_finish(&self, force: bool) -> Result<(SecurityCommand, Vec<String>), String> {
+    fn plan_finish(&self, force: bool) -> OrderPlan {
         let peers = self.security_report().plaintext_peers;
         if peers.is_empty() {
             return Ok((SecurityCommand::Finish, Vec::new()));
@@ -102,14 +100,13 @@ impl Core {
 
     /// Returns why credentials cannot be managed now.
     pub(super) fn check_manageable(&self) -> Result<(), String> {
-        Err(if self.security().settings.authority.is_none() {
-            "this cluster is open; secure it with `dfs secure begin`"
+        if self.security().settings.authority.is_none() {
+            Err("this cluster is open; secure it with `dfs secure begin`".to_owned())
         } else if self.engine.hold().is_active() {
-            "the master is on hold; run `dfs recover` first"
+            Err("the master is on hold; run `dfs recover` first".to_owned())
         } else {
-            return Ok(());
+            Ok(())
         }
-        .to_owned())
     }
 
     /// Proposes this master's bootstrap record, if the log lacks it, ahead of a record that depends on it.
@@ -121,13 +118,8 @@ impl Core {
     /// Acts on an applied record as the leader. `before` is the previous [`Core::trust_version`].
     pub(crate) fn security_applied(&mut self, command: &SecurityCommand, before: (u64, Option<u64>)) {
         let has_changed = before != self.trust_version();
-        let describe = |id| {
-            self.state
-                .security
-                .principals
-                .get(id)
-                .map(|it| format!("{} credential {id} ({})", it.role, it.name))
-        };
+        let principals = &self.state.security.principals;
+        let describe = |id| principals.get(id).map(|it| format!("{} credential {id} ({})", it.role, it.name));
         let event = match command {
             SecurityCommand::Join { principal, .. } => {
                 describe(principal).map(|it| ("credential-joined", format!("{it} joined")))
@@ -136,11 +128,9 @@ impl Core {
                 describe(principal).map(|it| ("credential-revoked", format!("{it} was revoked")))
             }
             SecurityCommand::Bootstrap(_) | SecurityCommand::Finish if has_changed => {
-                let is_secure = self.state.security.settings.mode == Mode::Secure;
-                let text = if is_secure {
-                    "only authenticated peers are served"
-                } else {
-                    "plaintext peers are served until `dfs secure finish`"
+                let text = match self.state.security.settings.mode {
+                    Mode::Secure => "only authenticated peers are served",
+                    Mode::Open | Mode::Mixed => "plaintext peers are served until `dfs secure finish`",
                 };
                 Some(("security-mode", text.to_owned()))
             }
@@ -187,12 +177,6 @@ impl Core {
         }
     }
 
-    /// Replies once all applied records are durable, so that a power cut cannot undo the result.
-    pub(crate) fn reply_when_durable<T: Serialize>(&mut self, caller: Caller, reply: &T) {
-        let index = self.state.applied;
-        self.reply_at(caller, reply, index, self.after_durable(index));
-    }
-
     /// Records a tool's command in the event log, and unless it was refused in the audit log.
     pub(crate) fn record_order(&mut self, caller: Caller, severity: Severity, message: &str) {
         let requester = self.requester_of(caller);
@@ -209,12 +193,8 @@ impl Core {
     pub(crate) fn requester_of(&self, caller: Caller) -> Option<Requester> {
         let peer = &self.engine.link(caller.conn)?.peer;
         let uid = self.tool_user(caller, self.admit_peer(caller.conn).ok()?).uid;
-        Some(Requester {
-            uid,
-            client: peer.name.as_str().into(),
-            credential: peer.authn.principal(),
-            via: caller.via,
-        })
+        let (client, credential) = (peer.name.as_str().into(), peer.authn.principal());
+        Some(Requester { uid, client, credential, via: caller.via })
     }
 }
 

@@ -16,6 +16,7 @@ use super::{Denial, unexplained};
 use crate::core::Core;
 use crate::core::engine::request::{Caller, decode};
 use crate::core::io::Peer;
+use crate::core::state::State;
 use crate::core::state::namespace::{Caller as User, READ, WRITE, has_goal};
 use crate::core::state::security::Limits;
 
@@ -54,19 +55,15 @@ impl Core {
         if role.is_none() && user.is_root() {
             return Ok(());
         }
-        let tool = Tool { core: self, user, export, is_client: role.is_some() };
-        tool.check(caller.op, body).map_err(|status| match status {
-            Status::Stale => {
-                (Status::NotFound, "it is gone, or outside the export of this credential".to_owned())
-            }
-            Status::NotPermitted => {
-                (status, "only the owner of a file or directory may change its goal".to_owned())
-            }
-            Status::WrongRole => {
-                (status, "a client credential may only ask about a path in its export".to_owned())
-            }
-            other => unexplained(other),
-        })
+        let tool = Tool { state: &self.state, user, export, is_client: role.is_some() };
+        let Err(status) = tool.check(caller.op, body) else { return Ok(()) };
+        let (status, why) = match status {
+            Status::Stale => (Status::NotFound, "it is gone, or outside the export of this credential"),
+            Status::NotPermitted => (status, "only the owner of a file or directory may change its goal"),
+            Status::WrongRole => (status, "a client credential may only ask about a path in its export"),
+            _ => (status, status.text()),
+        };
+        Err((status, why.to_owned()))
     }
 }
 
@@ -83,7 +80,7 @@ fn check_monitor(op: Op, body: &[u8]) -> Result<(), Denial> {
 }
 
 struct Tool<'a> {
-    core: &'a Core,
+    state: &'a State,
     user: User,
     export: Confinement<'a>,
     is_client: bool,
@@ -114,40 +111,31 @@ impl Tool<'_> {
     }
 
     fn owns(&self, ino: Ino) -> Result<(), Status> {
-        if self.user.owns(&self.core.state.ns.inode(ino)?) { Ok(()) } else { Err(Status::NotPermitted) }
+        if self.user.owns(&self.state.ns.inode(ino)?) { Ok(()) } else { Err(Status::NotPermitted) }
     }
 
     fn may(&self, ino: Ino, right: u16) -> Result<(), Status> {
         self.export.data(ino, right)?;
-        self.owns(ino).or_else(|_| self.core.state.ns.access(ino, right, &self.user))
+        self.owns(ino).or_else(|_| self.state.ns.access(ino, right, &self.user))
     }
 
     fn may_discard(&self, chunk: ChunkId) -> Result<(), Status> {
-        self.core
-            .state
-            .chunks
-            .get(chunk)
-            .map_or(Ok(()), |meta| meta.slots().try_for_each(|at| self.may(at.ino, WRITE)))
+        let Some(meta) = self.state.chunks.get(chunk) else { return Ok(()) };
+        meta.slots().try_for_each(|at| self.may(at.ino, WRITE))
     }
 
     fn may_use_conflict(&self, id: ConflictId, right: u16) -> Result<(), Status> {
-        self.core
-            .state
-            .comparison
-            .conflicts
-            .get(&id)
-            .map_or(Ok(()), |conflict| self.may(conflict.slot.ino, right))
+        self.state.comparison.conflicts.get(&id).map_or(Ok(()), |conflict| self.may(conflict.slot.ino, right))
     }
 
     fn may_set_goal(&self, request: &SetStorage) -> Result<(), Status> {
-        let (ns, &SetStorage { ino, below, .. }) = (&self.core.state.ns, request);
+        let (ns, &SetStorage { ino, below, .. }) = (&self.state.ns, request);
         self.export.change(&[ino])?;
         let Some(cookie) = below else { return self.owns(ino) };
         self.may(ino, READ)?;
         let entries = ns.readdir(ino, cookie, GOAL_BATCH, false)?.entries;
-        let mut changed = entries
-            .iter()
-            .filter(|entry| has_goal(entry.kind) && self.core.state.is_changed_by(entry.ino, request));
+        let mut changed =
+            entries.iter().filter(|it| has_goal(it.kind) && self.state.is_changed_by(it.ino, request));
         changed.try_for_each(|entry| self.owns(entry.ino))
     }
 }

@@ -103,15 +103,11 @@ impl Core {
             }
             _ => return Ok(Step::Log(Box::new(SecurityCommand::BeginSubtree { root, token: request.hash }))),
         };
+        let CreateToken { read_only, squash, .. } = *request;
         let token = Token {
             role: request.role,
             name: request.name.clone(),
-            limits: Limits {
-                subtree,
-                read_only: request.read_only,
-                squash: request.squash,
-                ..Limits::default()
-            },
+            limits: Limits { subtree, read_only, squash, ..Limits::default() },
             uses_left: request.uses,
             expires_s: now_s.saturating_add_unsigned(request.lifetime_s + u64::from(self.now.wall.nsec > 0)),
             revoked: false,

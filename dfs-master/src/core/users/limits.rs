@@ -76,10 +76,8 @@ impl Limiter {
             let cost_ns = u64::try_from(u128::from(amount) * 1_000_000_000 / u128::from(per_s.max(1)));
             let at = self.earned_at_ns.entry(account).or_default();
             let latest_ns = (now.0 + DEBT_MAX_US).saturating_mul(1000);
-            *at = (*at)
-                .max(now.0.saturating_mul(1000))
-                .saturating_add(cost_ns.unwrap_or(u64::MAX))
-                .min(latest_ns);
+            let start_ns = (*at).max(now.0.saturating_mul(1000));
+            *at = start_ns.saturating_add(cost_ns.unwrap_or(u64::MAX)).min(latest_ns);
         }
     }
 }
@@ -166,11 +164,9 @@ impl Core {
             !matches!(change, Change::Commit { .. } | Change::Expect { .. } | Change::Return { .. })
         };
         let mut by_user: BTreeMap<u32, u64> = BTreeMap::new();
-        batch
-            .changes
-            .iter()
-            .filter(|it| is_call(&it.change))
-            .for_each(|it| *by_user.entry(it.creds.uid).or_default() += 1);
+        for queued in batch.changes.iter().filter(|it| is_call(&it.change)) {
+            *by_user.entry(queued.creds.uid).or_default() += 1;
+        }
         for (uid, count) in by_user {
             let actor =
                 Some(work.sender.actor).filter(|actor| actor.uid == Some(uid)).unwrap_or(Actor::user(uid));
@@ -201,8 +197,7 @@ impl Core {
         let pauses_us = charges.into_iter().map(pauses).collect();
         let limits =
             (known_limits != Some(self.sharing.limiter.version)).then(|| self.client_limits(credential));
-        self.reply(client.caller, &Pacing { pauses_us, limits });
-        Ok(())
+        self.respond(client.caller, &Pacing { pauses_us, limits })
     }
 
     fn client_limits(&self, credential: Option<PrincipalId>) -> ClientLimits {
@@ -236,10 +231,8 @@ impl Core {
     }
 
     /// Returns why the limit cannot be set, if so.
-    pub(crate) fn check_rate_limit(
-        &self,
-        SetRateLimit { subject, rate }: SetRateLimit,
-    ) -> Result<(), (Status, String)> {
+    pub(crate) fn check_rate_limit(&self, request: SetRateLimit) -> Result<(), (Status, String)> {
+        let SetRateLimit { subject, rate } = request;
         let can_mount = |id| {
             let principal = self.state.security.principals.get(&id);
             principal.is_some_and(|it| matches!(it.role, PrincipalRole::Client | PrincipalRole::Admin))
@@ -284,10 +277,8 @@ impl Core {
     pub(super) fn review_limits(&mut self) {
         let now_ns = self.now.mono.0.saturating_mul(1000);
         self.sharing.limiter.earned_at_ns.retain(|_, at| *at > now_ns);
-        let is_low = self
-            .master_resources()
-            .iter()
-            .any(|it| it.resources.audit.is_some_and(|log| log.is_nearly_full()));
+        let masters = self.master_resources();
+        let is_low = masters.iter().any(|it| it.resources.audit.is_some_and(|log| log.is_nearly_full()));
         if std::mem::replace(&mut self.sharing.limiter.slows_changes, is_low) != is_low {
             self.announce_limits();
         }

@@ -161,10 +161,8 @@ impl Turns {
         if self.len <= QUEUED_MAX && self.bytes <= QUEUED_BYTES_MAX {
             return None;
         }
-        let (flow, backlog) = self
-            .backlogs
-            .iter()
-            .max_by_key(|(_, it)| if self.len > QUEUED_MAX { it.len } else { it.bytes })?;
+        let size = |it: &Backlog| if self.len > QUEUED_MAX { it.len } else { it.bytes };
+        let (flow, backlog) = self.backlogs.iter().max_by_key(|(_, it)| size(it))?;
         let (lane, _) = backlog.next()?;
         self.remove(*flow, lane, VecDeque::pop_back)
     }
@@ -201,16 +199,6 @@ impl Turns {
     }
 }
 
-/// A request that is being served.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Serving {
-    flow: Flow,
-    work: Work,
-    units: u64,
-    waited_us: u64,
-    last_proposal: LogIndex,
-}
-
 impl Core {
     /// Returns the request if it may be served at once, and otherwise queues it.
     pub(crate) fn await_turn(&mut self, arrival: Arrival) -> Option<Arrival> {
@@ -243,29 +231,19 @@ impl Core {
         self.sharing.turns.spent = 0;
     }
 
-    pub(crate) fn begin_serving(&mut self, arrival: &Arrival) -> Serving {
-        (self.sharing.serving, self.sharing.further_units) = (Some(arrival.work), 0);
-        Serving {
-            flow: arrival.flow(),
-            work: arrival.work,
-            units: arrival.units(),
-            waited_us: self.now.mono.0.saturating_sub(arrival.since.0),
-            last_proposal: self.engine.last_proposal(),
-        }
-    }
-
     /// Adds to the cost of the request that is being served, for work that its size does not show.
     pub(crate) fn charge_further(&mut self, units: u64) {
         self.sharing.further_units += units;
     }
 
-    /// Charges a request whose handler has just run.
-    pub(crate) fn end_serving(
-        &mut self,
-        Serving { flow, work, mut units, waited_us, last_proposal }: Serving,
-    ) {
+    /// Serves a request with `handler`, and charges it.
+    pub(crate) fn serve_charged(&mut self, arrival: &Arrival, handler: fn(&mut Core, &Deferred)) {
+        let (flow, work, last_proposal) = (arrival.flow(), arrival.work, self.engine.last_proposal());
+        let waited_us = self.now.mono.0.saturating_sub(arrival.since.0);
+        (self.sharing.serving, self.sharing.further_units) = (Some(work), 0);
+        handler(self, &arrival.request);
         self.sharing.serving = None;
-        units += self.sharing.further_units;
+        let mut units = arrival.units() + self.sharing.further_units;
         if let (Class::Operation(Kind::Listing), Some(Effect::Reply { body, .. })) =
             (work.class, self.engine.last_effect())
         {

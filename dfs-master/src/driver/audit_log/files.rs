@@ -27,8 +27,9 @@ const DAY_LEN: usize = "audit-20270101".len();
 /// Lines are written in pieces of about this size.
 const BUFFER_BYTES: usize = 64 << 10;
 
+#[derive(Default)]
 pub(super) struct Files {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     cluster: ClusterId,
     limit_bytes: u64,
     keep: Duration,
@@ -52,24 +53,8 @@ fn new_name() -> String {
 
 impl Files {
     pub(super) fn new(dir: &Path, args: &AuditArgs, cluster: ClusterId) -> Files {
-        Files {
-            dir: dir.to_owned(),
-            cluster,
-            limit_bytes: args.audit_log_bytes,
-            keep: args.audit_log_keep,
-            used_bytes: 0,
-            lock: None,
-            current: None,
-            buffer: Vec::new(),
-            is_synced: true,
-            position: None,
-            opened_at: None,
-            destroyed: None,
-        }
-    }
-
-    pub(super) fn dir(&self) -> &Path {
-        &self.dir
+        let (dir, limit_bytes, keep) = (dir.to_owned(), args.audit_log_bytes, args.audit_log_keep);
+        Files { dir, cluster, limit_bytes, keep, is_synced: true, ..Files::default() }
     }
 
     pub(super) fn usage(&self) -> AuditHealth {
@@ -195,10 +180,8 @@ impl Files {
         self.is_synced = true;
         self.review()?;
         if self.position != Some(position) {
-            replace_file_at(
-                &self.dir.join(POSITION),
-                format!("{} {}\n", self.cluster, position.0).as_bytes(),
-            )?;
+            let line = format!("{} {}\n", self.cluster, position.0);
+            replace_file_at(&self.dir.join(POSITION), line.as_bytes())?;
             self.position = Some(position);
         }
         Ok(())

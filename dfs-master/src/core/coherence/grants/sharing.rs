@@ -76,12 +76,7 @@ impl Offers {
 
 impl Grants {
     /// Returns whether to offer a grant to a session that has just read or written the file.
-    pub(in crate::core::coherence) fn take_offer(
-        &mut self,
-        ino: Ino,
-        session: SessionId,
-        now: Micros,
-    ) -> bool {
+    pub(crate) fn take_offer(&mut self, ino: Ino, session: SessionId, now: Micros) -> bool {
         if self.held(ino, session).kind != GrantKind::None || !self.is_open(ino, session, false) {
             return false;
         }
@@ -101,12 +96,7 @@ impl Grants {
     }
 
     /// Makes a handle a follower. Returns false if it cannot be one.
-    pub(in crate::core::coherence) fn follow(
-        &mut self,
-        ino: Ino,
-        session: SessionId,
-        handle: Handle,
-    ) -> bool {
+    pub(crate) fn follow(&mut self, ino: Ino, session: SessionId, handle: Handle) -> bool {
         let open = self.open_file(ino, session, handle);
         let Some(open) = open.filter(|open| !open.write && open.following != Following::Never) else {
             return false;
@@ -154,10 +144,7 @@ impl Grants {
     }
 
     /// Returns the sessions of [`Grants::add_locker`].
-    pub(in crate::core::coherence) fn waiting_lockers(
-        &self,
-        ino: Ino,
-    ) -> impl Iterator<Item = SessionId> + '_ {
+    pub(crate) fn waiting_lockers(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
         self.waiters_for(ino).filter(|waiter| waiter.appends && !waiter.write).map(|waiter| waiter.session)
     }
 
@@ -188,14 +175,11 @@ impl Grants {
 
     /// Returns the request of [`Grants::note_sent`].
     pub(in crate::core::coherence) fn sent_with(&self, ino: Ino, session: SessionId) -> Option<RequestId> {
-        self.inodes.get(&ino)?.held_by(session)?.sent_with
+        self.held_by(ino, session)?.sent_with
     }
 
     /// Returns whether the session's grant has been recalled.
     pub(crate) fn is_recalled(&self, ino: Ino, session: SessionId) -> bool {
-        self.inodes
-            .get(&ino)
-            .and_then(|inode| inode.held_by(session))
-            .is_some_and(|held| held.recalled.is_some())
+        self.held_by(ino, session).is_some_and(|held| held.recalled.is_some())
     }
 }

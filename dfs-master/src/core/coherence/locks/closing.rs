@@ -57,10 +57,8 @@ impl Core {
         let Some(until) = self.coherence.locks.closed_by(ino, wanted, self.now.mono) else { return false };
         let Locked { owner: Owner { session, owner }, pid, range, kind } = wanted;
         let query = LockQuery { ino, session, wanted: Locked { owner, pid, range, kind }, test, until };
-        self.engine
-            .waiting()
-            .park(Deferred::reply_to(caller), Wait::ClosingLock(query), self.now.mono)
-            .is_ok()
+        let (request, wait) = (Deferred::reply_to(caller), Wait::ClosingLock(query));
+        self.engine.waiting().park(request, wait, self.now.mono).is_ok()
     }
 
     pub(super) fn serve_deferred_locks(&mut self) {

@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use dfs_proto::wal_index::{self, ATTACHED, OUTDATED, PENDING, WRITEBACK, WRITER};
 
-use super::{FileLocks, Inode, Owner};
+use super::FileLocks;
 use crate::core::Core;
 use crate::core::state::durability::{Connections, DurabilityCommand};
 
@@ -33,44 +33,26 @@ pub(super) struct Databases {
     proposed: Option<Connections>,
 }
 
-impl Inode {
-    /// Returns the sessions that have locked exactly this range.
-    fn holders_of(&self, range: Range) -> impl Iterator<Item = SessionId> + '_ {
-        let exact = self.held.overlapping(range, LockKind::Read).filter(move |held| held.range == range);
-        exact.map(|held| held.owner.session)
-    }
-}
-
 impl FileLocks {
     /// Marks the other sessions' connections to a WAL index as outdated, once a session writes the database.
     ///
     /// They lose SQLite's own lock, so the next connection to find no other rebuilds the index instead of trusting it.
     pub(super) fn outdate_connections(&mut self, ino: Ino) {
-        let Some((writer, inode)) = self.holders_of(ino, WRITER).next().zip(self.inodes.get(&ino)) else {
-            return;
-        };
-        let is_outdated =
-            |held: &&Locked<Owner>| held.owner.session != writer && held.range.end == ATTACHED.end;
-        self.outdate(
-            ino,
-            inode.held.overlapping(ATTACHED, LockKind::Read).filter(is_outdated).copied().collect(),
-        );
+        let Some(writer) = self.holders_of(ino, WRITER).next() else { return };
+        self.outdate(ino, |session| session != writer);
     }
 
     /// Marks a session's connections to a WAL index as outdated again. Its client does not know of the mark, and has claimed
     /// SQLite's lock.
     pub(super) fn keep_outdated(&mut self, ino: Ino, session: SessionId) {
-        let held = self
-            .inodes
-            .get(&ino)
-            .into_iter()
-            .flat_map(|inode| inode.held.overlapping(ATTACHED, LockKind::Read));
-        let connections = held.filter(|it| it.owner.session == session && it.range.end == ATTACHED.end);
-        self.outdate(ino, connections.copied().collect());
+        self.outdate(ino, |of| of == session);
     }
 
-    fn outdate(&mut self, ino: Ino, connections: Vec<Locked<Owner>>) {
-        for Locked { owner, pid, .. } in connections {
+    fn outdate(&mut self, ino: Ino, selects: impl Fn(SessionId) -> bool) {
+        let Some(inode) = self.inodes.get(&ino) else { return };
+        let held = inode.held.overlapping(ATTACHED, LockKind::Read);
+        let connections = held.filter(|held| selects(held.owner.session) && held.range.end == ATTACHED.end);
+        for Locked { owner, pid, .. } in connections.copied().collect::<Vec<_>>() {
             self.databases.outdated.insert((ino, owner.session));
             self.change(ino, owner.session, &mut Vec::new(), |inode| {
                 inode.held.unlock(owner, ATTACHED);
@@ -80,8 +62,11 @@ impl FileLocks {
         }
     }
 
+    /// Returns the sessions that have locked exactly this range.
     fn holders_of(&self, ino: Ino, range: Range) -> impl Iterator<Item = SessionId> + '_ {
-        self.inodes.get(&ino).into_iter().flat_map(move |inode| inode.holders_of(range))
+        let inode = self.inodes.get(&ino).into_iter();
+        let held = inode.flat_map(move |inode| inode.held.overlapping(range, LockKind::Read));
+        held.filter(move |held| held.range == range).map(|held| held.owner.session)
     }
 
     fn locked_files(&self, session: SessionId) -> impl Iterator<Item = Ino> + '_ {

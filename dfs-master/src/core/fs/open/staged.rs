@@ -6,7 +6,6 @@ use dfs_proto::status::Status;
 
 use super::OpenFlow;
 use crate::core::Core;
-use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 use crate::core::state::command::{Command, CommandResult, NewChunk};
 use crate::core::state::dir_grants::DirCommand;
@@ -46,8 +45,7 @@ impl Core {
             Some(_) => Command::Dirs(DirCommand::Stage { stage, first: firsts.pop().flatten() }),
             None => Command::Stage { stage, first: firsts.pop().flatten() },
         };
-        self.propose(client.origin, command, Then::Open(Box::new(flow)))?;
-        Ok(())
+        self.propose(client.origin, command, flow.into()).map(drop)
     }
 
     /// Returns the first chunk of the file that follows these in a batch.
@@ -81,7 +79,7 @@ impl Core {
         }
         let mut opened = Vec::with_capacity(inos.len());
         for (attr, cache) in ready {
-            opened.push(self.finish_open(&flow, attr.ino, attr, cache)?);
+            opened.push(self.finish_open(&flow, attr, cache)?);
             flow.handle = Handle(flow.handle.0.wrapping_add(1));
         }
         self.reply_with_lease(flow.caller, &opened, inos.iter().copied());

@@ -13,7 +13,6 @@ use dfs_proto::units::Micros;
 
 use super::{Phase, Truncation, Truncations};
 use crate::core::Core;
-use crate::core::dispatch::continuations::Then;
 use crate::core::state::State;
 use crate::core::state::command::Command;
 use crate::core::state::namespace::Caller as By;
@@ -83,17 +82,14 @@ impl Core {
         let (now, mtime) = (self.now.wall, Some(SetTime::Now));
         let by = By { uid: 0, gid: 0, groups: None };
         let touch = ops::Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };
-        let setattr = |attrs| Command::Ns(NsCommand::Setattr(attrs));
         let last = match rest {
             Some(rest) => {
-                self.propose_own(setattr(touch));
+                self.propose_own(Command::Ns(NsCommand::Setattr(touch)));
                 rest
             }
             None => touch,
         };
-        if let Err(status) = self.propose(origin, setattr(last), Then::Reply(caller)) {
-            self.fail(caller, status);
-        }
+        self.propose_attributes(origin, last, caller);
     }
 
     /// Defers the zeroings that have waited too long for full servers.

@@ -104,9 +104,8 @@ impl Truncations {
 
     /// Returns whether a truncation's first record is proposed and its last is not applied yet.
     pub(in crate::core::fs) fn is_running(&self, state: &State, ino: Ino) -> bool {
-        self.turns
-            .get(&ino)
-            .is_some_and(|turns| state.applied < turns.intent || state.ns.intent(ino).is_some())
+        let turns = self.turns.get(&ino);
+        turns.is_some_and(|turns| state.applied < turns.intent || state.ns.intent(ino).is_some())
     }
 
     fn admit(&mut self, state: &State, client: &Client, body: &[u8], now: Micros) -> Admission {
@@ -126,10 +125,6 @@ impl Truncations {
             self.give_turn(ino, session, now);
         }
         if op == Op::Commit { Admission::Overtake(ino) } else { Admission::Serve }
-    }
-
-    fn files_with_turns(&self) -> Vec<Ino> {
-        self.turns.keys().copied().collect()
     }
 
     /// Removes and returns the file's first request that may be served between two truncations.
@@ -174,9 +169,9 @@ impl Core {
 
     /// Serves the requests that waited for a finished truncation or turn, until one starts the next truncation.
     pub(crate) fn serve_truncation_queues(&mut self) {
-        for ino in self.fs.truncations.files_with_turns() {
+        for ino in Vec::from_iter(self.fs.truncations.turns.keys().copied()) {
             while let Some(next) = self.fs.truncations.next_request(&self.state, self.engine.waiting(), ino) {
-                self.request(next.caller, next.rid, next.done, &next.body);
+                self.route(&next);
             }
         }
     }

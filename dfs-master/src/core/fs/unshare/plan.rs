@@ -75,20 +75,11 @@ impl Core {
     /// If no member has the space or a working disk for that.
     pub(in crate::core::fs) fn finalize_source(&mut self, source: ChunkId) -> Result<(), Status> {
         self.finalize_awaited([source]);
-        match self.replication.finalizer().finalization_obstacle(source, self.now.mono) {
-            Some((server, Status::NoSpace))
-                if self.replication.gc_mut().awaits_space_for_clone(
-                    context!(self),
-                    server,
-                    0,
-                    Purge::IfNeeded,
-                ) =>
-            {
-                Ok(())
-            }
-            Some((_, status)) if !status.passes() => Err(status),
-            Some(_) | None => Ok(()),
-        }
+        let obstacle = self.replication.finalizer().finalization_obstacle(source, self.now.mono);
+        let Some((server, status)) = obstacle else { return Ok(()) };
+        let awaits_space = status == Status::NoSpace
+            && self.replication.gc_mut().awaits_space_for_clone(context!(self), server, 0, Purge::IfNeeded);
+        if awaits_space || status.passes() { Ok(()) } else { Err(status) }
     }
 
     pub(super) fn plan_unshare(
@@ -188,16 +179,11 @@ impl Core {
         let unfit = select(&servers, |server| {
             job.faults.contains_key(&server) || !self.replicas().fits(server, job.bytes)
         });
-        let class = self.state.settings_at(slot.ino).class.as_deref();
+        let (class, counts) =
+            (self.state.settings_at(slot.ino).class.as_deref(), (goal, min_write_for(goal)));
         let choose = |avoided: &[ServerNum]| {
             let is_fit = |it: &placement::Candidate| !avoided.contains(&it.server);
-            self.cluster.choose_among(
-                is_fit,
-                &[],
-                class,
-                (goal, min_write_for(goal)),
-                self.rng_for(job.source),
-            )
+            self.cluster.choose_among(is_fit, &[], class, counts, self.rng_for(job.source))
         };
         let or_stalled =
             select(&servers, |server| unfit.contains(&server) || self.cluster.is_stalled(server));
@@ -233,11 +219,9 @@ impl Core {
     /// Returns how many replicas a clone on `members` can have after re-replication, if that is below the highest goal.
     fn possible_replicas(&self, members: &[ServerNum], bytes: u64) -> usize {
         let others = self.cluster.candidates().iter().map(|candidate| candidate.server);
-        members.len()
-            + others
-                .filter(|server| !members.contains(server) && self.replicas().fits(*server, bytes))
-                .take(placement::MEMBERS_MAX)
-                .count()
+        let others =
+            others.filter(|server| !members.contains(server) && self.replicas().fits(*server, bytes));
+        members.len() + others.take(placement::MEMBERS_MAX).count()
     }
 
     /// Returns whether a server can take a replica of the source, and its clone.
@@ -263,19 +247,12 @@ impl Core {
         let unfit: Vec<ServerNum> =
             candidates.filter(is_unfit).chain(meta.layout.replicas().iter()).collect();
         let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;
-        let is_busy = self
-            .replication
-            .backfills()
-            .count_by_target()
-            .get(&to)
-            .is_some_and(|count| *count >= MOVES_PER_SERVER);
+        let backfills = self.replication.backfills();
+        let is_busy = backfills.count_by_target().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);
         // A secondary leaves without a recovery.
         let from = *holders.last()?;
-        Some(if is_busy || !self.replicas().can_accept_replica(to, job.source, meta) {
-            Plan::Wait
-        } else {
-            Plan::Move { from, to }
-        })
+        let must_wait = is_busy || !self.replicas().can_accept_replica(to, job.source, meta);
+        Some(if must_wait { Plan::Wait } else { Plan::Move { from, to } })
     }
 }
 

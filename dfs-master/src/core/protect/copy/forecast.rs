@@ -33,14 +33,11 @@ impl Change {
 /// The reason for which a restore cannot begin.
 #[derive(Debug)]
 pub(super) enum Shortage {
-    Quota {
-        subject: Subject,
-        unit: &'static str,
-        needed: u64,
-        limit: u64,
-    },
+    /// The result would exceed this quota.
+    Quota { subject: Subject, unit: &'static str, needed: u64, limit: u64 },
     /// The result depends on another restore that is running.
     Contended,
+    /// A file would have more than [`CLONES_MAX`] clones.
     Clones,
 }
 

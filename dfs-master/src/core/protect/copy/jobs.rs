@@ -86,13 +86,11 @@ impl Jobs {
             return Ok(());
         }
         let outcome = if job.plan.is_checking() { "nothing was changed" } else { "the copy is incomplete" };
-        Err(refusal(
-            Status::TooBig,
-            format!(
-                "{outcome}: its hard links and directory levels need too much of the master's memory; copy fewer \
-                 trees at a time, smaller ones, or as root"
-            ),
-        ))
+        let why = format!(
+            "{outcome}: its hard links and directory levels need too much of the master's memory; copy fewer \
+             trees at a time, smaller ones, or as root"
+        );
+        Err(refusal(Status::TooBig, why))
     }
 
     /// Puts a copy whose batch is in progress into the table.
@@ -112,7 +110,7 @@ impl Jobs {
     pub(super) fn running(&self, now: Micros) -> Vec<&Forecast> {
         let running =
             self.0.values().filter(|job| job.plan.is_admitted() && !job.is_idle_for(STALLED_MS, now));
-        running.map(|job| job.plan.forecast()).collect()
+        running.map(|job| &job.plan.forecast).collect()
     }
 
     pub(super) fn expire(&mut self, now: Micros) {

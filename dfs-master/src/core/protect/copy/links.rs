@@ -47,7 +47,8 @@ pub(super) struct Links {
     leaving: BTreeMap<(Ino, Ino), usize>,
     /// The last source that [`Links::settle_next`] has handled.
     settled: Option<Key>,
-    has_chosen: bool,
+    /// Some copies have to be created before other names of them that come earlier in the tree.
+    pub(super) has_chosen: bool,
     /// The memory of names and candidates.
     heap_bytes: usize,
 }
@@ -174,11 +175,6 @@ impl Links {
         if !parents.is_empty() {
             forecast.remove(ns, ino, &inode, heir);
         }
-    }
-
-    /// Returns whether some copies have to be created before other names of them that come earlier in the tree.
-    pub(super) fn has_chosen(&self) -> bool {
-        self.has_chosen
     }
 
     /// Returns whether the copy of `from` is to be created in another directory than this one.

@@ -41,9 +41,10 @@ enum Pass {
 }
 
 /// The work on one directory, in order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Stage {
     /// Removes the live entries that the source lacks.
+    #[default]
     Prune,
     /// Creates and replaces entries, so that sibling directories are created in one batch before any is entered.
     Fill,
@@ -52,7 +53,7 @@ enum Stage {
 }
 
 /// The position in one directory.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Frame {
     /// `None` for a directory that is emptied for its removal.
     from: Option<Ino>,
@@ -75,17 +76,7 @@ struct Frame {
 impl Frame {
     fn new(ns: &Namespace, from: Option<Ino>, dir: Ino, steps: u64) -> Frame {
         let above = from.map(Ino::live).into_iter().chain([dir]).flat_map(|dir| ns.charged_dirs(dir));
-        Frame {
-            from,
-            dir,
-            is_new: false,
-            stage: Stage::Prune,
-            cookie: 0,
-            depth: above.count() as u64,
-            steps,
-            has_skipped: false,
-            emptied: None,
-        }
+        Frame { from, dir, depth: above.count() as u64, steps, ..Frame::default() }
     }
 }
 
@@ -96,7 +87,7 @@ pub(super) struct Plan {
     /// Starts at the target's `parent`. The first frames each cover one name of its `path`.
     stack: Vec<Frame>,
     links: Links,
-    forecast: Forecast,
+    pub(super) forecast: Forecast,
     /// `Some` once a restore is admitted.
     strategy: Option<Strategy>,
     /// Steps planned so far.
@@ -140,10 +131,6 @@ impl Plan {
         self.strategy.is_some_and(|strategy| strategy.has_headroom)
     }
 
-    pub(super) fn forecast(&self) -> &Forecast {
-        &self.forecast
-    }
-
     /// Lets a checked restore begin.
     pub(super) fn admit(&mut self, strategy: Strategy) {
         assert!(self.is_checked(), "only a complete forecast can be judged");
@@ -173,7 +160,7 @@ impl Plan {
         let strategy = self.strategy.expect("only an admitted restore has a further pass");
         self.pass = match self.pass {
             Pass::Checked if strategy.removes_first => Pass::Remove,
-            Pass::Checked | Pass::Remove if self.links.has_chosen() => Pass::Originals,
+            Pass::Checked | Pass::Remove if self.links.has_chosen => Pass::Originals,
             _ => Pass::Final,
         };
         self.stack.push(Frame::new(ns, Some(self.target.from), self.target.parent, self.steps));

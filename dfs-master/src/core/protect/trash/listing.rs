@@ -107,10 +107,10 @@ impl<'a> Walk<'a> {
         let name = match &entry.label {
             Label::Name(name) => name.to_vec(),
             // The file may have moved to another directory since.
-            Label::VersionOf(file) => self
-                .paths
-                .name_in(entry.parent, *file)
-                .map_or_else(|| format!("inode-{file}").into_bytes(), <[u8]>::to_vec),
+            Label::VersionOf(file) => match self.paths.name_in(entry.parent, *file) {
+                Some(name) => name.to_vec(),
+                None => format!("inode-{file}").into_bytes(),
+            },
         };
         if let Some(rest @ [_, ..]) = self.rest.get(dir.level..) {
             return matches!(rest, [last] if **last == name).then_some((Vec::new(), false));
@@ -131,11 +131,7 @@ impl<'a> Walk<'a> {
 }
 
 impl Core {
-    pub(in crate::core::protect) fn list_trash(
-        &mut self,
-        request: &Request,
-        list: &ListTrash,
-    ) -> Result<(), Refusal> {
+    pub(crate) fn list_trash(&mut self, request: &Request, list: &ListTrash) -> Result<(), Refusal> {
         self.check_visible(request, list.dir)?;
         let ns = &self.state.ns;
         ns.live_dir(list.dir)?;
@@ -169,8 +165,7 @@ impl Core {
                 reply.entries.push(self.describe_entry(id, entry, path, is_abbreviated)?);
             }
         }
-        self.reply(request.caller, &reply);
-        Ok(())
+        self.respond(request.caller, &reply)
     }
 
     fn describe_entry(

@@ -228,12 +228,8 @@ impl<'a> Batch<'a> {
         match self.plan.pass {
             Pass::Check if is_linked => self.plan.links.want(ns, from, source_dir, parent),
             Pass::Check => {
-                self.plan.forecast.create(
-                    ns,
-                    parent,
-                    self.rights.charged_owner(inode),
-                    ns.size_of(from, inode),
-                );
+                let owner = self.rights.charged_owner(inode);
+                self.plan.forecast.create(ns, parent, owner, ns.size_of(from, inode));
                 self.plan.forecast.share_chunks(self.state, from, inode)?;
             }
             Pass::Checked | Pass::Remove => {}
@@ -243,7 +239,7 @@ impl<'a> Batch<'a> {
                     Some((dir, first)) => {
                         CopyStep::Link { of: (dir, first.clone()), parent, name: name.into() }
                     }
-                    None if self.plan.strategy.is_some_and(|strategy| strategy.has_headroom) => {
+                    None if self.plan.has_headroom() => {
                         CopyStep::Restore { from, parent, name: name.into(), owner }
                     }
                     None => CopyStep::Create { from, parent, name: name.into(), owner },
@@ -286,11 +282,9 @@ impl<'a> Batch<'a> {
         self.spend(ENTRY_COST + frame.depth);
         self.plan.stack.pop();
         let Some(from) = frame.from else {
-            self.plan
-                .stack
-                .last_mut()
-                .into_iter()
-                .for_each(|outer| outer.emptied = Some((dir, frame.has_skipped)));
+            if let Some(outer) = self.plan.stack.last_mut() {
+                outer.emptied = Some((dir, frame.has_skipped));
+            }
             return Ok(());
         };
         let is_above_target = self.plan.stack.is_empty() && !self.plan.target.path.is_empty();
