@@ -9,6 +9,12 @@ pub(crate) fn now() -> Micros {
     micros(clock_gettime(ClockId::Boottime))
 }
 
+/// Returns the microseconds since `began`.
+#[must_use]
+pub(crate) fn since(began: Micros) -> Micros {
+    Micros(now().0.saturating_sub(began.0))
+}
+
 /// Returns the processor time that this process has used.
 #[must_use]
 pub(crate) fn cpu() -> Micros {

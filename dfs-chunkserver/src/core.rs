@@ -1,7 +1,7 @@
 //! The chunk server's state machine: authorization, write ordering, replication and repair.
 //!
-//! [`Core::step`] takes one [`Input`](io::Input) and emits [`Effect`](io::Effect)s for a driver, which is either the
-//! real server or the simulator. The core does no I/O and uses no clock or randomness, so equal inputs give equal
+//! [`Core::step`] takes one [`Input`](io::Input) and emits [`Effect`]s for a driver, which is either the real
+//! server or the simulator. The core does no I/O and uses no clock or randomness, so equal inputs give equal
 //! effects. Reads use two calls instead: [`Core::begin_read`] and [`Core::end_read`] enclose the driver's disk read.
 //!
 //! Invariants:
@@ -25,7 +25,7 @@
 //! | `replica` | The replica table and per-replica state |
 //! | `node` | Registration, lease, keys and terms |
 //! | `disks` | Free space and health of the local disks |
-//! | `work` | Outstanding operations, jobs and timers |
+//! | `work` | Effects, outstanding operations, jobs and timers |
 //! | [`io`] | Inputs, effects and disk operations |
 
 pub mod io;
@@ -57,7 +57,7 @@ use crate::core::faults::Faults;
 use crate::core::heat::Heat;
 use crate::core::integrity::hashing::HashJob;
 use crate::core::integrity::scrub::Scrubs;
-use crate::core::io::{DiskIx, DiskSetup, FoundReplica, Identity};
+use crate::core::io::{DiskIx, DiskSetup, Effect, FoundReplica, Identity};
 use crate::core::membership::Membership;
 use crate::core::moves::Moves;
 use crate::core::node::Node;
@@ -67,7 +67,6 @@ use crate::core::work::Work;
 use crate::core::work::jobs::Jobs;
 use crate::core::work::timers::Timers;
 
-pub use crate::core::damage::DamageCounts;
 pub use crate::core::data::copy_range as relay;
 pub use crate::core::data::read::{ReadEnd, ReadStart, ReadTicket};
 pub use crate::core::integrity::scrub::PERIOD_MS as SCRUB_PERIOD_MS;
@@ -122,6 +121,13 @@ impl Core {
         };
         core.resume_moves();
         core
+    }
+
+    /// Runs `handle`, and appends the effects that it emits to `effects`.
+    fn with_effects(&mut self, effects: &mut Vec<Effect>, handle: impl FnOnce(&mut Core)) {
+        self.work.swap_effects(effects);
+        handle(self);
+        self.work.swap_effects(effects);
     }
 
     /// Puts a disk without replicas into service.

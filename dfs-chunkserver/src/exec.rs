@@ -3,7 +3,6 @@
 
 mod build;
 
-use bytes::Bytes;
 use dfs_disk::Disk;
 use dfs_proto::checksum::{Crc, LOST, digest_of};
 use dfs_proto::chunk::Range;
@@ -12,12 +11,12 @@ use dfs_proto::ids::{ChunkId, OsBootId, Seq};
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{
-    BlockRun, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FileCheck, FinalizeItem,
-    FoundReplica, RepairDone, ReplicaHeader, ScrubDone, ScrubMark,
+    BlockRun, DiskDone, DiskFault, DiskIx, DiskOp, FencedReplica, FileCheck, FoundReplica, ReplicaHeader,
+    ScrubMark,
 };
 use crate::store::{
-    Contents, Durability, Header, HeaderChange, Mhwm, Opened, Progress, ReadBlocks, ReadMode, RepairData,
-    RepairOutcome, Scrubbed, Store, StoreError, ToFinalize, Verified, Write, is_resource_exhaustion,
+    Damage, Durability, Header, HeaderChange, Mhwm, Opened, ReadBlocks, ReadMode, RepairData, Result, Store,
+    StoreError, Verified, Write, is_resource_exhaustion,
 };
 
 /// The most tables that one `CheckFiles` reads. A hard disk needs about 3 s for them, and the master waits for 10 s.
@@ -32,110 +31,117 @@ pub struct Context {
     pub now_s: u64,
 }
 
-fn or_fault(done: Result<DiskDone, StoreError>) -> DiskDone {
-    done.unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
-}
-
-/// Checks that the disk has `min_free` bytes free, or else that the write adds no block.
-fn fits<D: Disk>(
-    store: &Store<D>,
-    chunk: ChunkId,
-    ranges: &[Range],
-    min_free: Option<u64>,
-) -> Result<(), StoreError> {
-    let has_space = min_free.is_some_and(|min| store.space().is_ok_and(|space| space.free >= min));
-    if has_space { Ok(()) } else { store.overwrites(chunk, ranges) }
-}
-
 /// Executes one operation.
-#[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
 pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> DiskDone {
-    let done = |result: Result<(), StoreError>| match result {
-        Ok(()) => DiskDone::Done,
-        Err(error) => DiskDone::Failed(fault_of(&error)),
-    };
+    try_execute(store, context, op).unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
+}
+
+#[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
+fn try_execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Result<DiskDone> {
+    let done = |()| DiskDone::Done;
     match op {
-        DiskOp::Write { chunk, create, ranges, crcs, payload } => done(
-            ensure_created(store, context, create.as_ref())
-                .and_then(|()| store.write(*chunk, &Write { ranges, data: payload, crcs })),
-        ),
+        DiskOp::Write { chunk, create, ranges, crcs, payload } => {
+            ensure_created(store, context, create.as_ref())?;
+            store.write(*chunk, &Write { ranges, data: payload, crcs }).map(done)
+        }
         DiskOp::Punch { chunk, create, ranges } => {
-            done(ensure_created(store, context, create.as_ref()).and_then(|()| store.punch(*chunk, ranges)))
+            ensure_created(store, context, create.as_ref())?;
+            store.punch(*chunk, ranges).map(done)
         }
-        DiskOp::Zero { chunk, create, range, size_epoch } => done(
-            ensure_created(store, context, create.as_ref())
-                .and_then(|()| store.zero(*chunk, range.offset, range.end(), *size_epoch).map(drop)),
-        ),
-        DiskOp::Sync { chunks } => {
-            let results = store.sync_many(chunks);
-            DiskDone::Synced(
-                results.into_iter().map(|result| result.map_err(|error| fault_of(&error))).collect(),
-            )
+        DiskOp::Zero { chunk, create, range, size_epoch } => {
+            ensure_created(store, context, create.as_ref())?;
+            store.zero(*chunk, range.offset, range.end(), *size_epoch).map(|_| DiskDone::Done)
         }
-        DiskOp::Header(header) => done(set_header(store, context, header, false)),
-        DiskOp::Rewind(header) => done(set_header(store, context, header, true)),
-        DiskOp::Fence { chunks } => fence(store, chunks),
-        DiskOp::Digest { chunk } => digest(store, *chunk),
-        DiskOp::ReadBlocks { chunk, range } => or_fault(
-            store
-                .read(*chunk, range.offset, range.len, ReadMode::MayBlock)
-                .map(|blocks| DiskDone::Blocks(runs_of(&blocks))),
-        ),
-        DiskOp::Table { chunk, range } => or_fault(store.entries(*chunk, *range).map(DiskDone::Table)),
+        DiskOp::Sync { chunks } => Ok(DiskDone::Synced(with_faults(store.sync_many(chunks)))),
+        DiskOp::Header(header) => set_header(store, context, header, false).map(done),
+        DiskOp::Rewind(header) => set_header(store, context, header, true).map(done),
+        DiskOp::Fence { chunks } => {
+            let results = store.fence(chunks)?.into_iter().zip(chunks);
+            let held = results.map(|(result, (chunk, _))| result.and_then(|()| held(store, *chunk)));
+            Ok(DiskDone::Fenced(with_faults(held)))
+        }
+        DiskOp::Digest { chunk } => digest(store, *chunk).map(DiskDone::Digest),
+        DiskOp::ReadBlocks { chunk, range } => {
+            let blocks = store.read(*chunk, range.offset, range.len, ReadMode::MayBlock)?;
+            Ok(DiskDone::Blocks(runs_of(&blocks)))
+        }
+        DiskOp::Table { chunk, range } => store.entries(*chunk, *range).map(DiskDone::Table),
         DiskOp::Reconcile { chunk, settle } => reconcile(store, *chunk, *settle),
-        DiskOp::BeginLearner { header, keep, seed } => {
-            or_fault(begin_learner(store, context, header, *keep, *seed))
-        }
-        DiskOp::Share { chunk, versions } => done(store.share(*chunk, versions)),
+        DiskOp::BeginLearner { header, keep, seed } => begin_learner(store, context, header, *keep, *seed),
+        DiskOp::Share { chunk, versions } => store.share(*chunk, versions).map(done),
         DiskOp::Compare { chunk, offset, entries } => {
-            or_fault(store.compare(*chunk, *offset, entries).map(DiskDone::Hashes))
+            store.compare(*chunk, *offset, entries).map(DiskDone::Hashes)
         }
-        DiskOp::Hash { chunk, range, past_cache } => hash(store, *chunk, *range, *past_cache),
-        DiskOp::SaveBlocks { chunk, version, blocks } => done(store.save_blocks(*chunk, *version, blocks)),
+        DiskOp::Hash { chunk, range, past_cache } => {
+            let blocks = range.offset / BLOCK_SIZE..range.end() / BLOCK_SIZE;
+            store.block_hashes(*chunk, blocks, *past_cache).map(DiskDone::Hashes)
+        }
+        DiskOp::SaveBlocks { chunk, version, blocks } => {
+            store.save_blocks(*chunk, *version, blocks).map(done)
+        }
         DiskOp::ReadContents { chunk, saved, blocks } => {
-            or_fault(store.read_contents(*chunk, *saved, blocks).map(DiskDone::Contents))
+            store.read_contents(*chunk, *saved, blocks).map(DiskDone::Contents)
         }
         DiskOp::ReplaceBlocks { chunk, blocks } => {
-            or_fault(store.replace_blocks(*chunk, blocks).map(|digest| DiskDone::Digest(digest.0)))
+            Ok(DiskDone::Digest(store.replace_blocks(*chunk, blocks)?.0))
         }
-        DiskOp::ReleaseBlocks { chunk, version } => done(store.release_blocks(*chunk, *version)),
-        DiskOp::Finalize { chunks } => finalize(store, chunks),
-        DiskOp::Clone { from, header, seq } => or_fault(clone(store, context, *from, header, *seq)),
-        DiskOp::Combine(step) => or_fault(build::combine(store, step).map(DiskDone::Table)),
+        DiskOp::ReleaseBlocks { chunk, version } => store.release_blocks(*chunk, *version).map(done),
+        DiskOp::Finalize { chunks } => Ok(DiskDone::Finalized(with_faults(store.finalize_many(chunks)))),
+        DiskOp::Clone { from, header, seq } => {
+            // Lost checksums are the source's fault, and would show only as another digest.
+            digest(store, *from)?;
+            store.clone_chunk(*from, header_of(context, header))?;
+            store.finalize_new(header.chunk, header.open_num, *seq).map(DiskDone::Digest)
+        }
+        DiskOp::Combine(step) => build::combine(store, step).map(DiskDone::Table),
         DiskOp::FinishBuild { chunk, seq, table, expected } => {
-            or_fault(build::finish(store, *chunk, *seq, table.as_ref(), *expected).map(DiskDone::Digest))
+            if let Some((at, table)) = table {
+                build::write_sparse(store, *chunk, *at, table)?;
+            }
+            store.finish_build(*chunk, *seq, *expected).map(DiskDone::Digest)
         }
-        DiskOp::ReadRepairData { chunk, range } => read_repair_data(store, *chunk, *range),
+        DiskOp::ReadRepairData { chunk, range } => {
+            let (first, blocks) = (range.offset / BLOCK_SIZE, range.len / BLOCK_SIZE);
+            let RepairData { entries, data } = store.repair_data(*chunk, first, blocks)?;
+            Ok(DiskDone::RepairData { entries, data })
+        }
         DiskOp::Repair { chunk, offset, entries, data, insist } => {
             let repair_data = RepairData { entries: entries.clone(), data: data.clone() };
-            let outcome = store.repair_blocks(*chunk, offset / BLOCK_SIZE, &repair_data, *insist);
-            or_fault(outcome.map(|RepairOutcome { repaired, bad, differ }| {
-                DiskDone::Repaired(RepairDone { repaired, bad, differ })
-            }))
+            store.repair_blocks(*chunk, offset / BLOCK_SIZE, &repair_data, *insist).map(DiskDone::Repaired)
         }
-        DiskOp::Scrub { chunk, from, .. } => scrub(store, *chunk, *from),
-        DiskOp::SaveScrub(mark) => done(store.save_progress(&progress_of(mark), context.now_s)),
-        DiskOp::CheckFiles { chunks } => check_files(store, chunks),
+        DiskOp::Scrub { chunk, from: None } => store.scrub_head(*chunk).map(DiskDone::Scrubbed),
+        DiskOp::Scrub { chunk, from: Some(from) } => {
+            store.scrub_blocks(*chunk, *from).map(DiskDone::Scrubbed)
+        }
+        DiskOp::SaveScrub(mark) => store.save_progress(mark, context.now_s).map(done),
+        DiskOp::CheckFiles { chunks } => Ok(check_files(store, chunks)),
         DiskOp::Examine { chunk } => examine(store, *chunk),
-        DiskOp::Fits { chunk, ranges, min_free } => done(fits(store, *chunk, ranges, *min_free)),
-        DiskOp::Trash { chunk, at_once: false } => done(store.trash(*chunk, context.now_s)),
-        DiskOp::Trash { chunk, at_once: true } => done(store.discard(*chunk)),
-        DiskOp::Export { chunk } => or_fault(store.export(*chunk).map(|it| DiskDone::Exported(it.into()))),
+        DiskOp::Fits { chunk, ranges, min_free } => {
+            let has_space = min_free.is_some_and(|min| store.space().is_ok_and(|space| space.free >= min));
+            if has_space { Ok(DiskDone::Done) } else { store.overwrites(*chunk, ranges).map(done) }
+        }
+        DiskOp::Trash { chunk, at_once: false } => store.trash(*chunk, context.now_s).map(done),
+        DiskOp::Trash { chunk, at_once: true } => store.discard(*chunk).map(done),
+        DiskOp::Export { chunk } => Ok(DiskDone::Exported(store.export(*chunk)?.into())),
         DiskOp::Stage { replica, runs, seed } => {
-            done(store.stage(replica, *seed, runs.iter().map(|run| (run.range.offset, &run.data[..]))))
+            store.stage(replica, *seed, runs.iter().map(|run| (run.range.offset, &run.data[..]))).map(done)
         }
         DiskOp::Unstage { chunk } => {
             store.unstage(*chunk);
-            DiskDone::Done
+            Ok(DiskDone::Done)
         }
-        DiskOp::Import(replica) => done(store.import(replica)),
-        DiskOp::Evict { chunk, to_trash } => done(store.evict(*chunk, to_trash.then_some(context.now_s))),
-        DiskOp::Refuse => DiskDone::Failed(DiskFault::NoSpace),
-        DiskOp::HighWater { generation, term, index } => {
-            let (max_term, max_meta_index) = (*term, *index);
-            done(store.set_mhwm(Mhwm { generation: *generation, max_term, max_meta_index }))
+        DiskOp::Import(replica) => store.import(replica).map(done),
+        DiskOp::Evict { chunk, to_trash } => store.evict(*chunk, to_trash.then_some(context.now_s)).map(done),
+        DiskOp::Refuse => Err(StoreError::NoSpace),
+        &DiskOp::HighWater { generation, term, index } => {
+            store.set_mhwm(Mhwm { generation, max_term: term, max_meta_index: index }).map(done)
         }
     }
+}
+
+/// Converts the results of a batch for the core.
+fn with_faults<T>(results: impl IntoIterator<Item = Result<T>>) -> Vec<Result<T, DiskFault>> {
+    results.into_iter().map(|result| result.map_err(|error| fault_of(&error))).collect()
 }
 
 fn check_files<D: Disk>(store: &Store<D>, chunks: &[ChunkId]) -> DiskDone {
@@ -155,28 +161,10 @@ fn check_files<D: Disk>(store: &Store<D>, chunks: &[ChunkId]) -> DiskDone {
     DiskDone::FilesChecked(checks)
 }
 
-fn hash<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range, past_cache: bool) -> DiskDone {
-    let blocks = range.offset / BLOCK_SIZE..range.end() / BLOCK_SIZE;
-    or_fault(store.block_hashes(chunk, blocks, past_cache).map(DiskDone::Hashes))
-}
-
-fn scrub<D: Disk>(store: &Store<D>, chunk: ChunkId, from: Option<u32>) -> DiskDone {
-    let scrubbed = from.map_or_else(|| store.scrub_head(chunk), |first| store.scrub_blocks(chunk, first));
-    or_fault(scrubbed.map(|Scrubbed { bytes, rewritten, bad, next }| {
-        DiskDone::Scrubbed(ScrubDone { bytes, rewritten, bad, next })
-    }))
-}
-
-fn progress_of(mark: &ScrubMark) -> Progress {
-    let ScrubMark { passes, elapsed_ms, last_ms, cursor, done, damaged } = mark.clone();
-    Progress { passes, elapsed_ms, last_ms, cursor, done, damaged }
-}
-
 /// Returns the scrub progress that the previous process saved on a disk.
 #[must_use]
 pub fn scrub_mark<D: Disk>(store: &Store<D>, now_s: u64) -> ScrubMark {
-    let Progress { passes, elapsed_ms, last_ms, cursor, done, damaged } = store.progress(now_s);
-    ScrubMark { passes, elapsed_ms, last_ms, cursor, done, damaged }
+    store.progress(now_s)
 }
 
 /// Lists the replicas of a newly opened store for the core. After a clean shutdown, they all count as `same_kernel`.
@@ -238,11 +226,7 @@ fn header_of(context: Context, header: &ReplicaHeader) -> Header {
 }
 
 /// Creates the replica if `create` is set. If the replica exists, updates its header.
-fn ensure_created<D: Disk>(
-    store: &Store<D>,
-    context: Context,
-    create: Option<&ReplicaHeader>,
-) -> Result<(), StoreError> {
+fn ensure_created<D: Disk>(store: &Store<D>, context: Context, create: Option<&ReplicaHeader>) -> Result<()> {
     let Some(header) = create else { return Ok(()) };
     match store.create(header_of(context, header)) {
         Err(StoreError::Exists(_)) => match set_header(store, context, header, false) {
@@ -260,7 +244,7 @@ fn set_header<D: Disk>(
     context: Context,
     header: &ReplicaHeader,
     rewinds: bool,
-) -> Result<(), StoreError> {
+) -> Result<()> {
     if header.open && !header.is_recovered {
         store.check_unaltered(header.chunk)?;
     }
@@ -289,7 +273,7 @@ fn begin_learner<D: Disk>(
     header: &ReplicaHeader,
     keep: bool,
     seed: Option<ChunkId>,
-) -> Result<DiskDone, StoreError> {
+) -> Result<DiskDone> {
     if keep {
         // Must be durable before the first block changes: a mix of old and new blocks is not a valid replica.
         let change = HeaderChange {
@@ -323,21 +307,8 @@ fn begin_learner<D: Disk>(
     store.create(header).map(|()| DiskDone::Done)
 }
 
-fn fence<D: Disk>(store: &Store<D>, items: &[FenceItem]) -> DiskDone {
-    let fences: Vec<_> = items.iter().map(|item| (item.chunk, item.version)).collect();
-    match store.fence(&fences) {
-        Err(error) => DiskDone::Failed(fault_of(&error)),
-        Ok(results) => {
-            let one = |(item, result): (&FenceItem, Result<(), StoreError>)| {
-                result.and_then(|()| held(store, item.chunk)).map_err(|error| fault_of(&error))
-            };
-            DiskDone::Fenced(items.iter().zip(results).map(one).collect())
-        }
-    }
-}
-
 /// Summarizes a replica from its checksum table, without reading its data.
-fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, StoreError> {
+fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica> {
     let synced = store.header(chunk)?.seq_synced;
     let table = store.table(chunk)?;
     let lost = table.entries.iter().filter(|entry| **entry == LOST).count();
@@ -346,94 +317,44 @@ fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, Stor
     Ok(FencedReplica { synced, good_blocks, bad_blocks, digest: table.digest.0, content: None })
 }
 
-fn finalize<D: Disk>(store: &Store<D>, items: &[FinalizeItem]) -> DiskDone {
-    let one = |result: Result<Option<Contents>, StoreError>| match result {
-        Ok(held) => Ok(held.map(|held| (held.digest.0, held.blocks, held.extent))),
-        Err(error) => Err(fault_of(&error)),
-    };
-    let to_finalize = |item: &FinalizeItem| ToFinalize {
-        chunk: item.chunk,
-        open_num: item.open_num,
-        seq: item.seq,
-        note: item.note.clone(),
-    };
-    let chunks: Vec<ToFinalize> = items.iter().map(to_finalize).collect();
-    DiskDone::Finalized(store.finalize_many(&chunks).into_iter().map(one).collect())
-}
-
-fn clone<D: Disk>(
-    store: &Store<D>,
-    context: Context,
-    from: ChunkId,
-    header: &ReplicaHeader,
-    seq: Seq,
-) -> Result<DiskDone, StoreError> {
-    // Lost checksums are the source's fault, and would show only as another digest.
-    if let failed @ DiskDone::Failed(_) = digest(store, from) {
-        return Ok(failed);
-    }
-    let chunk = header.chunk;
-    store.clone_chunk(from, header_of(context, header))?;
-    let item = ToFinalize { chunk, open_num: header.open_num, seq, note: None };
-    match store.finalize_many(&[item]).pop() {
-        Some(Ok(Some(held))) => Ok(DiskDone::Digest(held.digest.0)),
-        Some(Err(error)) => Err(error),
-        // Cannot happen, because no other operation knows the clone yet.
-        Some(Ok(None)) | None => Err(StoreError::Invalid),
-    }
-}
-
-fn digest<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
-    match store.table(chunk) {
-        // A table with lost entries has no valid digest.
-        Ok(table) => match table.entries.iter().position(|entry| *entry == LOST) {
-            Some(at) => DiskDone::Failed(DiskFault::Corrupt { block: u32::try_from(at).unwrap_or(u32::MAX) }),
-            None => DiskDone::Digest(table.digest.0),
-        },
+fn digest<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<u128> {
+    let table = match store.table(chunk) {
         // The replica was never written.
-        Err(StoreError::NoChunk(_)) => DiskDone::Digest(digest_of(&[]).0),
-        Err(error) => DiskDone::Failed(fault_of(&error)),
+        Err(StoreError::NoChunk(_)) => return Ok(digest_of(&[]).0),
+        table => table?,
+    };
+    // A table with lost entries has no valid digest.
+    match (0..).zip(&table.entries).find(|(_, entry)| **entry == LOST) {
+        Some((block, _)) => Err(StoreError::Corrupt { chunk, block, damage: Damage::Checksum }),
+        None => Ok(table.digest.0),
     }
 }
 
-fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
+fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<DiskDone> {
     if !store.is_on_disk(chunk) {
         // The replica's file is gone from the disk. An open descriptor could still read it, but only until a restart.
-        return DiskDone::Failed(DiskFault::Missing);
+        return Err(StoreError::NoChunk(chunk));
     }
-    let examine = || -> Result<DiskDone, StoreError> {
-        let header = store.header(chunk)?;
-        let Verified { good, bad, digest, content } = store.verify(chunk)?;
-        Ok(DiskDone::Examined {
-            synced: header.seq_synced,
-            good,
-            bad,
-            digest: digest.0,
-            content,
-            is_unchanged: digest == header.digest,
-            is_altered: store.is_altered(chunk),
-            may_be_outdated: store.may_be_outdated(chunk),
-            fragment: header.note.and_then(|note| note.fragment).filter(|_| !header.learner),
-        })
-    };
-    examine().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
+    let header = store.header(chunk)?;
+    let Verified { good, bad, digest, content } = store.verify(chunk)?;
+    Ok(DiskDone::Examined {
+        synced: header.seq_synced,
+        good,
+        bad,
+        digest: digest.0,
+        content,
+        is_unchanged: digest == header.digest,
+        is_altered: store.is_altered(chunk),
+        may_be_outdated: store.may_be_outdated(chunk),
+        fragment: header.note.and_then(|note| note.fragment).filter(|_| !header.learner),
+    })
 }
 
-fn read_repair_data<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range) -> DiskDone {
-    match store.repair_data(chunk, range.offset / BLOCK_SIZE, range.len / BLOCK_SIZE) {
-        Ok(RepairData { entries, data }) => DiskDone::RepairData { entries, data },
-        Err(error) => DiskDone::Failed(fault_of(&error)),
-    }
-}
-
-fn reconcile<D: Disk>(store: &Store<D>, chunk: ChunkId, settle: Settle) -> DiskDone {
-    let sync = || -> Result<DiskDone, StoreError> {
-        let mut torn = 0;
-        if settle != Settle::Keep {
-            store.restore_table(chunk)?;
-        }
-        let bad = if settle == Settle::Keep { Vec::new() } else { store.verify(chunk)?.bad };
-        for block in bad {
+fn reconcile<D: Disk>(store: &Store<D>, chunk: ChunkId, settle: Settle) -> Result<DiskDone> {
+    let mut torn = 0;
+    if settle != Settle::Keep {
+        store.restore_table(chunk)?;
+        for block in store.verify(chunk)?.bad {
             if settle == Settle::Zeros {
                 log::warn!(chunk:%, block; "replacing an unrecoverable block with zeros at an operator's request");
                 store.repair_hole(chunk, block)?;
@@ -442,37 +363,25 @@ fn reconcile<D: Disk>(store: &Store<D>, chunk: ChunkId, settle: Settle) -> DiskD
                 torn += u32::from(store.resolve_torn(chunk, block)?);
             }
         }
-        let synced = store.header(chunk)?.seq_synced;
-        store.sync(chunk, synced)?;
-        Ok(DiskDone::Resolved { digest: store.table(chunk)?.digest.0, torn })
-    };
-    sync().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
+    }
+    store.sync(chunk, store.header(chunk)?.seq_synced)?;
+    Ok(DiskDone::Resolved { digest: store.table(chunk)?.digest.0, torn })
 }
 
 /// Groups the blocks into contiguous runs without holes.
 fn runs_of(blocks: &ReadBlocks) -> Vec<BlockRun> {
-    let mut runs: Vec<BlockRun> = Vec::new();
-    let mut at = 0;
+    let (mut runs, mut end) = (Vec::new(), 0);
+    let small = |bytes: usize| u32::try_from(bytes).expect("a read ends within its chunk");
     for part in blocks.crcs.chunk_by(|left, right| left.is_some() == right.is_some()) {
+        let bytes = end..end + part.len() * BLOCK_SIZE as usize;
+        end = bytes.end;
         let crcs: Vec<u32> = part.iter().flatten().map(|crc| crc.0).collect();
-        let (from, count) = (at, part.len());
-        at += count;
-        if let (false, Some(range)) = (crcs.is_empty(), block_range(blocks.offset, from, count)) {
-            let data = slice_blocks(&blocks.data, from, count);
-            runs.push(BlockRun { range, crcs, data });
+        if !crcs.is_empty() {
+            let range = Range { offset: blocks.offset + small(bytes.start), len: small(bytes.len()) };
+            runs.push(BlockRun { range, crcs, data: blocks.data.slice(bytes) });
         }
     }
     runs
-}
-
-fn block_range(offset: u32, from: usize, count: usize) -> Option<Range> {
-    let bytes = |blocks: usize| u32::try_from(blocks).ok()?.checked_mul(BLOCK_SIZE);
-    Some(Range { offset: offset.checked_add(bytes(from)?)?, len: bytes(count)? })
-}
-
-fn slice_blocks(data: &Bytes, from: usize, count: usize) -> Bytes {
-    let block = BLOCK_SIZE as usize;
-    data.slice(from * block..(from + count) * block)
 }
 
 #[cfg(test)]

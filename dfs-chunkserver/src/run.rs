@@ -20,7 +20,7 @@ use crate::core::Core;
 use crate::core::io::{DiskSetup, Identity, Input};
 use crate::driver::disks::{DiskHandle, Tuning};
 use crate::driver::heap;
-use crate::driver::heartbeat::{Link, say_goodbye, since};
+use crate::driver::heartbeat::{Link, say_goodbye};
 use crate::driver::hotplug::Hotplug;
 use crate::driver::housekeeping;
 use crate::driver::load::{At, LoadMeter, probe};
@@ -166,7 +166,7 @@ fn build_server(
             id: store.label().disk,
             free_bytes: store.space().map_or(0, |space| space.free),
             reflinks: store.traits().reflinks,
-            scrub: exec::scrub_mark(&store, clock::wall_s()),
+            scrub: store.progress(clock::wall_s()),
         });
         lists.push(opened);
         let disk = DiskHandle::start(store, (path, disk_ix(disks.len())), ids.os_boot, Tuning::of(config))
@@ -182,17 +182,13 @@ fn build_server(
     if incomplete {
         core.mark_incomplete();
     }
-    let load = LoadMeter::new(
-        config.capacity_bytes_per_s,
-        At { now: clock::now(), cpu: clock::cpu(), worker_busy: clock::worker_busy() },
-    );
+    let load = LoadMeter::new(config.capacity_bytes_per_s, At::measure(clock::now()));
     let server = Arc::new(Server::new(core, disks, load, reports, runtime));
     let weak = Arc::downgrade(&server);
     dfs_daemon::descriptors::reclaim_with(move || {
-        weak.upgrade()
-            .iter()
-            .flat_map(|server| server.disks())
-            .for_each(|disk| disk.store.close_synced_files());
+        for disk in weak.upgrade().iter().flat_map(|server| server.disks()) {
+            disk.store.close_synced_files();
+        }
     });
     Ok(server)
 }
@@ -235,22 +231,21 @@ fn announce_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> a
 /// Releases the lease, waits for operations in flight, and syncs the disks and marks them clean.
 async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: Ids) -> anyhow::Result<()> {
     let began = clock::now();
+    let elapsed = || Duration::from_micros(clock::since(began).0);
     log::info!("stopping");
     notify::stopping();
     server.input(Input::Stop);
     say_goodbye(master, ids, GOODBYE_LIMIT).await;
-    if let Some(peers) = server.peers() {
-        peers.close();
-    }
+    server.peers().close();
     let disks = server.disks();
-    while !disks.iter().all(|disk| disk.is_idle()) && since(began) < STOP_LIMIT / 2 {
+    while !disks.iter().all(|disk| disk.is_idle()) && elapsed() < STOP_LIMIT / 2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let (done, mut all_done) = mpsc::channel::<()>(1);
     let mut busy: Vec<&Arc<DiskHandle>> = disks.iter().collect();
     loop {
         busy.retain(|disk| !ends_clean(disk, done.clone()));
-        if busy.is_empty() || since(began) >= STOP_LIMIT {
+        if busy.is_empty() || elapsed() >= STOP_LIMIT {
             break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -259,7 +254,7 @@ async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: 
         log::warn!(disk:% = disk.path.display(); "unclean shutdown: the disk is busy; the next start will take longer");
     }
     drop(done);
-    if tokio::time::timeout(STOP_LIMIT.saturating_sub(since(began)), all_done.recv()).await.is_err() {
+    if tokio::time::timeout(STOP_LIMIT.saturating_sub(elapsed()), all_done.recv()).await.is_err() {
         log::warn!("timed out syncing a disk; the next start will run crash recovery");
     }
     log::info!("stopped");

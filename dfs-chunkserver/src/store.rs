@@ -80,7 +80,8 @@ pub(crate) use self::layout::{DRAINING, LABEL};
 pub use self::metrics::Metrics;
 pub use self::packed::Stored;
 pub use self::pieces::Write;
-pub use self::progress::Progress;
+pub(crate) use self::progress::DAMAGED_SAVED;
+pub use self::progress::ScrubMark;
 pub use self::read::{ReadBlocks, ReadMode, TableCopy};
 pub use self::record::{Label, Mhwm};
 pub use self::recover::{Expect, Opened};
@@ -92,7 +93,7 @@ pub use self::transfer::Exported;
 pub use self::trash::StoreSpace;
 
 use self::chunk::{Chunk, Lifecycle};
-pub(crate) use self::error::is_resource_exhaustion;
+pub(crate) use self::error::{Result, is_resource_exhaustion};
 use self::evidence::Ring;
 use self::fence::Fences;
 use self::file::ChunkFile;
@@ -237,7 +238,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `Exists` if the replica is already here.
-    pub fn create(&self, header: Header) -> Result<(), StoreError> {
+    pub fn create(&self, header: Header) -> Result<()> {
         let id = header.chunk;
         let mut entries = self.replicas.shard(id).write();
         if entries.contains(id) {
@@ -257,7 +258,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or has failed.
-    pub fn has_file(&self, id: ChunkId) -> Result<bool, StoreError> {
+    pub fn has_file(&self, id: ChunkId) -> Result<bool> {
         let chunk = self.find(id)?;
         let state = chunk.read();
         state.usable()?;
@@ -316,7 +317,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the mark cannot be written. The old one stays in effect.
-    pub fn set_mhwm(&self, to: Mhwm) -> Result<(), StoreError> {
+    pub fn set_mhwm(&self, to: Mhwm) -> Result<()> {
         let mut mhwm = self.mhwm.lock();
         let new = mhwm.raised_to(to);
         if new != *mhwm {
@@ -333,38 +334,22 @@ impl<D: Disk> Store<D> {
         self.was_clean
     }
 
-    /// Returns the start counter, which [`Store::begin`] and [`Store::next_hb_ctr`] raise. It decreases only if the
-    /// disk is restored from an old image.
+    /// Returns the start counter, which [`Store::begin`] raises. It decreases only if the disk is restored from an old image.
     #[must_use]
     pub fn hb_ctr(&self) -> u64 {
         *self.hb_ctr.lock()
-    }
-
-    /// Increments the start counter durably, for another registration of the same process.
-    ///
-    /// # Errors
-    /// If the counter cannot be written.
-    pub fn next_hb_ctr(&self) -> Result<u64, StoreError> {
-        let mut hb_ctr = self.hb_ctr.lock();
-        record::write_hb_ctr(&self.disk, *hb_ctr + 1)
-            .map_err(StoreError::full_or_io("cannot write the start counter"))?;
-        *hb_ctr += 1;
-        Ok(*hb_ctr)
     }
 
     /// Syncs everything and writes the clean-shutdown marker. Nothing may be written afterwards.
     ///
     /// # Errors
     /// If a sync fails now or has failed before. The shutdown is then unclean.
-    pub fn mark_clean_shutdown(&self) -> Result<(), StoreError> {
+    pub fn mark_clean_shutdown(&self) -> Result<()> {
         if self.suspect() {
             let source = std::io::ErrorKind::ReadOnlyFilesystem.into();
             return Err(StoreError::Io { what: "cannot mark a clean shutdown after a failed sync", source });
         }
-        self.packs
-            .sync()
-            .inspect_err(|_| self.mark_suspect())
-            .map_err(StoreError::io("cannot sync a pack"))?;
+        self.sync_packs()?;
         self.sync_open_files()?;
         self.prepare_next_start()?;
         record::mark_clean(&self.disk, self.hb_ctr())

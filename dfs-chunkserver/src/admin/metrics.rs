@@ -3,11 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dfs_admin::{MetricsWriter, Page, number, op_name, state};
+use dfs_admin::{Histogram, MetricsWriter, Page, number, op_name, state};
 use dfs_proto::control::ScrubReport;
 
 use crate::clock;
-use crate::driver::disks::DiskHandle;
+use crate::driver::disks::{DiskHandle, Times};
 use crate::driver::server::Server;
 use crate::store::Metrics;
 
@@ -49,10 +49,10 @@ fn requests(page: &mut Page<'_>, server: &Server) -> fmt::Result {
         "Failed requests, by operation",
         load.ops().seen().map(|(of, _, failed)| (op(of), failed)),
     )?;
-    let moved = load.moved();
-    page.counter("dfs_chunkserver_received_bytes", "Bytes received in requests", moved.bytes_in)?;
-    page.counter("dfs_chunkserver_sent_bytes", "Bytes sent over the network", moved.bytes_out)?;
-    page.counter("dfs_chunkserver_copied_bytes", "Bytes sent to backfill other replicas", moved.copied)?;
+    let (bytes_in, bytes_out, copied) = load.moved();
+    page.counter("dfs_chunkserver_received_bytes", "Bytes received in requests", bytes_in)?;
+    page.counter("dfs_chunkserver_sent_bytes", "Bytes sent over the network", bytes_out)?;
+    page.counter("dfs_chunkserver_copied_bytes", "Bytes sent to backfill other replicas", copied)?;
     page.gauge("dfs_chunkserver_queue_requests", "Requests in flight", number(load.in_flight()))
 }
 
@@ -83,21 +83,14 @@ fn of_disk(disk: &Arc<DiskHandle>) -> Vec<(&'static str, String)> {
 }
 
 fn disk_times(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
-    page.times(
-        "dfs_chunkserver_disk_read_seconds",
-        "Latency of reads that missed the page cache",
-        disks.iter().map(|disk| (of_disk(disk), &disk.times.reads)),
-    )?;
-    page.times(
-        "dfs_chunkserver_disk_write_seconds",
-        "Latency of writes, normally to the page cache",
-        disks.iter().map(|disk| (of_disk(disk), &disk.times.writes)),
-    )?;
-    page.times(
-        "dfs_chunkserver_disk_sync_seconds",
-        "Latency of operations that sync the disk",
-        disks.iter().map(|disk| (of_disk(disk), &disk.times.syncs)),
-    )
+    let mut family = |name, help, which: fn(&Times) -> &Histogram| {
+        page.times(name, help, disks.iter().map(|disk| (of_disk(disk), which(&disk.times))))
+    };
+    family("dfs_chunkserver_disk_read_seconds", "Latency of reads that missed the page cache", |t| &t.reads)?;
+    family("dfs_chunkserver_disk_write_seconds", "Latency of writes, normally to the page cache", |t| {
+        &t.writes
+    })?;
+    family("dfs_chunkserver_disk_sync_seconds", "Latency of operations that sync the disk", |t| &t.syncs)
 }
 
 /// A family of store counters: its name, help text and accessor.

@@ -16,9 +16,7 @@ use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use self::plan::{Action, Fetched, Plan};
 use crate::core::Core;
-use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerReply, Reply, refuse, send_reply,
-};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, PeerReply, Reply};
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::jobs::{JobId, Jobs};
 use crate::core::work::{DiskWork, PeerWork};
@@ -64,22 +62,15 @@ impl Core {
         now: Micros,
         call: CallToken,
         body: BuildChunk,
-        out: &mut Vec<Effect>,
-    ) {
-        let admitted = self.node.obey_while_serving(now, body.term).and_then(|()| {
-            let plan = Plan::new(&body, self.node.chunk_size() / BLOCK_SIZE).ok_or(Status::Invalid)?;
-            if self.builds.0.matching(|_| true).len() >= BUILDS_MAX {
-                return Err(Status::Overloaded);
-            }
-            let disk = match &body.to {
-                Some(target) => self.disk_for_build(target)?,
-                None => self.disks.writable().next().ok_or(Status::DiskFailed)?,
-            };
-            Ok((plan, disk))
-        });
-        let (plan, disk) = match admitted {
-            Ok(admitted) => admitted,
-            Err(status) => return refuse(call, status, out),
+    ) -> Result<(), Status> {
+        self.node.obey_while_serving(now, body.term)?;
+        let plan = Plan::new(&body, self.node.chunk_size() / BLOCK_SIZE).ok_or(Status::Invalid)?;
+        if self.builds.0.matching(|_| true).len() >= BUILDS_MAX {
+            return Err(Status::Overloaded);
+        }
+        let disk = match &body.to {
+            Some(target) => self.disk_for_build(target)?,
+            None => self.disks.writable().next().ok_or(Status::DiskFailed)?,
         };
         let BuildChunk { digest, to, is_urgent, .. } = body;
         let target =
@@ -88,9 +79,10 @@ impl Core {
         let disk_ops = u32::from(to.is_some());
         let job = self.builds.0.add(Build { call, plan, target, disk, digest, is_urgent, phase, disk_ops });
         match to {
-            Some(target) => self.create_built_replica(job, target, disk, out),
-            None => self.advance_build(job, out),
+            Some(target) => self.create_built_replica(job, target, disk),
+            None => self.advance_build(job),
         }
+        Ok(())
     }
 
     /// Returns the disk for the new replica. A stale or incomplete replica of the chunk is replaced on its disk.
@@ -115,9 +107,9 @@ impl Core {
         self.disks.check_space(disk).map(|()| disk)
     }
 
-    fn create_built_replica(&mut self, job: JobId, target: BuildTarget, disk: DiskIx, out: &mut Vec<Effect>) {
+    fn create_built_replica(&mut self, job: JobId, target: BuildTarget, disk: DiskIx) {
         let chunk = target.config.chunk;
-        self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
+        self.step_down(chunk, Status::WrongChunkVersion);
         self.replicas.unindex_sessions(chunk);
         self.faults.replica_replaced(chunk);
         self.damage.remove(chunk);
@@ -129,10 +121,10 @@ impl Core {
         let op = DiskOp::BeginLearner { header: replica.header(), keep: false, seed: None };
         replica.note = None;
         self.replicas.insert(replica);
-        self.work.disk(disk, DiskWork::Build { job, step: None }, op, out);
+        self.work.disk(disk, DiskWork::Build { job, step: None }, op);
     }
 
-    fn advance_build(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    fn advance_build(&mut self, job: JobId) {
         let is_stopped = self.node.is_stopped();
         let Some(build) = self.builds.0.get_mut(job) else { return };
         while build.phase == Phase::Fetching {
@@ -141,20 +133,13 @@ impl Core {
                 Action::Wait => return,
                 Action::Fail(status) => build.phase = Phase::Failed(status),
                 Action::Fetch { step, source, from, first, count } => {
-                    let mut replica = Replica::empty(from.chunk, build.disk);
-                    replica.version = from.version;
+                    let replica = Replica { chunk: from.chunk, version: from.version, ..Replica::default() };
                     let meta = ForwardMeta {
                         op: if build.is_urgent { OpId(0) } else { OpId::BACKGROUND_FETCH },
                         ranges: vec![Range { offset: first * BLOCK_SIZE, len: count * BLOCK_SIZE }],
                         ..replica.forward_meta(ForwardKind::Fetch, Seq(0))
                     };
-                    self.work.forward(
-                        from.member,
-                        PeerWork::Build { job, step, source },
-                        meta,
-                        Bytes::new(),
-                        out,
-                    );
+                    self.work.forward(from.member, PeerWork::Build { job, step, source }, meta, Bytes::new());
                 }
                 Action::Combine(step, mut combine) => {
                     combine.to = build.target.map(|target| target.chunk);
@@ -162,42 +147,27 @@ impl Core {
                         self.disks.charge(build.disk, &piece.data);
                     }
                     build.disk_ops += 1;
-                    self.work.disk_as(
-                        !build.is_urgent,
-                        build.disk,
-                        DiskWork::Build { job, step: Some(step) },
-                        DiskOp::Combine(combine),
-                        out,
-                    );
+                    let work = DiskWork::Build { job, step: Some(step) };
+                    self.work.disk_as(!build.is_urgent, build.disk, work, DiskOp::Combine(combine));
                 }
                 Action::Finish { digest, table } => {
                     let Some(Target { chunk, seq, .. }) = build.target else {
                         let is_right = build.digest.is_none_or(|expected| expected == digest);
-                        return self.end_build(
-                            job,
-                            if is_right { Ok(digest) } else { Err(Status::Corrupt) },
-                            out,
-                        );
+                        return self.end_build(job, if is_right { Ok(digest) } else { Err(Status::Corrupt) });
                     };
                     let table = table.map(|(at, entries)| (at, table_to_bytes(&entries).into()));
                     (build.phase, build.disk_ops) = (Phase::Finishing, 1);
                     let op = DiskOp::FinishBuild { chunk, seq, table, expected: build.digest };
-                    self.work.disk(build.disk, DiskWork::Build { job, step: None }, op, out);
+                    self.work.disk(build.disk, DiskWork::Build { job, step: None }, op);
                 }
             }
         }
         if let (Phase::Failed(status), 0) = (build.phase, build.disk_ops) {
-            self.end_build(job, Err(status), out);
+            self.end_build(job, Err(status));
         }
     }
 
-    pub(crate) fn build_fetched(
-        &mut self,
-        job: JobId,
-        (step, source): (Option<u32>, u8),
-        reply: PeerReply,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn build_fetched(&mut self, job: JobId, step: Option<u32>, source: u8, reply: PeerReply) {
         let Some(build) = self.builds.0.get_mut(job) else { return };
         let fetched = match reply {
             PeerReply::RepairData { entries, .. } if entries.contains(&LOST) => Fetched::Corrupt,
@@ -205,31 +175,25 @@ impl Core {
             _ => Fetched::Unavailable,
         };
         build.plan.fetched(step, source, fetched);
-        self.advance_build(job, out);
+        self.advance_build(job);
     }
 
-    pub(crate) fn build_on_disk(
-        &mut self,
-        job: JobId,
-        step: Option<u32>,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn build_on_disk(&mut self, job: JobId, step: Option<u32>, done: &DiskDone) {
         let Some(build) = self.builds.0.get_mut(job) else { return };
         build.disk_ops -= 1;
         match (build.phase, step, done) {
             (Phase::Failed(_), ..) => {}
             (Phase::Creating, _, DiskDone::Done) => build.phase = Phase::Fetching,
             (Phase::Fetching, Some(step), DiskDone::Table(entries)) => build.plan.combined(step, entries),
-            (Phase::Finishing, _, DiskDone::Digest(digest)) => return self.end_build(job, Ok(*digest), out),
+            (Phase::Finishing, _, DiskDone::Digest(digest)) => return self.end_build(job, Ok(*digest)),
             (.., DiskDone::Failed(DiskFault::BadChecksum)) => build.phase = Phase::Failed(Status::Corrupt),
             (.., DiskDone::Failed(fault)) => build.phase = Phase::Failed(fault.status()),
             _ => build.phase = Phase::Failed(Status::Io),
         }
-        self.advance_build(job, out);
+        self.advance_build(job);
     }
 
-    fn end_build(&mut self, job: JobId, result: Result<u128, Status>, out: &mut Vec<Effect>) {
+    fn end_build(&mut self, job: JobId, result: Result<u128, Status>) {
         let Some(Build { call, target, .. }) = self.builds.0.remove(job) else { return };
         if let Some(Target { chunk, serves, .. }) = target
             && let Some(replica) = self.replicas.get_mut(&chunk)
@@ -243,11 +207,11 @@ impl Core {
                 }
             }
             self.replicas.finish_disk_op(chunk);
-            self.drained(chunk, out);
+            self.drained(chunk);
         }
         match result {
-            Ok(digest) => send_reply(call, Reply::Built(Built { digest }), out),
-            Err(status) => refuse(call, status, out),
+            Ok(digest) => self.work.reply(call, Reply::Built(Built { digest })),
+            Err(status) => self.work.refuse(call, status),
         }
     }
 }

@@ -27,11 +27,11 @@ pub(crate) struct Damage {
 
 /// Block counts since this process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DamageCounts {
+pub(crate) struct DamageCounts {
     /// Blocks found corrupt.
-    pub found: u64,
+    pub(crate) found: u64,
     /// Blocks repaired from another member.
-    pub repaired: u64,
+    pub(crate) repaired: u64,
 }
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ struct ChunkDamage {
     waits: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct CorruptBlock {
     /// The last write that may have changed the block before it was found corrupt, or that the corruption has failed
     /// since.
@@ -72,16 +72,7 @@ impl Damage {
                 state.since = state.since.max(since);
             } else if self.blocks < BLOCKS_MAX {
                 let is_repeat = self.repaired.contains_key(&(chunk, block));
-                entry.corrupt.insert(
-                    block,
-                    CorruptBlock {
-                        since,
-                        unrecoverable: false,
-                        is_lost_at_primary: false,
-                        is_postponed: false,
-                        is_repeat,
-                    },
-                );
+                entry.corrupt.insert(block, CorruptBlock { since, is_repeat, ..CorruptBlock::default() });
                 self.counts.found += u64::from(!is_repeat);
                 entry.tries = 0;
                 self.blocks += 1;
@@ -95,9 +86,7 @@ impl Damage {
     /// Records the start of a write to these blocks.
     pub(crate) fn written(&mut self, chunk: ChunkId, blocks: &Blocks, at: (ChunkVersion, Seq)) {
         let Some(entry) = self.chunks.get_mut(&chunk) else { return };
-        for state in
-            entry.corrupt.iter_mut().filter(|(block, _)| blocks.contains(**block)).map(|(_, state)| state)
-        {
+        for (_, state) in entry.corrupt.iter_mut().filter(|(block, _)| blocks.contains(**block)) {
             state.since = state.since.max(at);
         }
     }
@@ -105,10 +94,8 @@ impl Damage {
     /// Returns whether a write after `seq`, in the same version, may have changed a corrupt block of the range.
     pub(crate) fn is_older(&self, chunk: ChunkId, range: Range, version: ChunkVersion, seq: Seq) -> bool {
         let Some(entry) = self.chunks.get(&chunk) else { return false };
-        entry
-            .corrupt
-            .range(blocks_of(range))
-            .any(|(_, state)| state.since.0 == version && state.since.1 > seq)
+        let mut corrupt = entry.corrupt.range(blocks_of(range));
+        corrupt.any(|(_, state)| state.since.0 == version && state.since.1 > seq)
     }
 
     /// Records that `count` blocks of the range were repaired. Only those in `left` are still corrupt.
@@ -135,9 +122,8 @@ impl Damage {
 
     /// Returns whether one of the blocks has been repaired so often that another repair is pointless.
     pub(crate) fn is_worn_out(&self, chunk: ChunkId, blocks: &[u32]) -> bool {
-        blocks
-            .iter()
-            .any(|block| self.repaired.get(&(chunk, *block)).is_some_and(|repairs| *repairs >= REPAIRS_MAX))
+        let repairs = |block: &u32| self.repaired.get(&(chunk, *block));
+        blocks.iter().filter_map(repairs).any(|repairs| *repairs >= REPAIRS_MAX)
     }
 
     fn drop_healed(&mut self, chunk: ChunkId) {
@@ -203,29 +189,18 @@ impl Damage {
 
     /// Returns the first `most` unrecoverable blocks.
     pub(crate) fn unrecoverable(&self, most: usize) -> Vec<(ChunkId, u32)> {
-        let mut blocks = Vec::new();
-        for (&chunk, entry) in &self.chunks {
-            blocks.extend(
-                entry
-                    .corrupt
-                    .iter()
-                    .filter(|(_, state)| state.unrecoverable)
-                    .map(|(&block, _)| (chunk, block)),
-            );
-            if blocks.len() >= most {
-                break;
-            }
-        }
-        blocks.truncate(most);
-        blocks
+        self.first_where(most, |state| state.unrecoverable)
     }
 
     /// Returns the first `most` corrupt blocks, to be saved for the next process.
     pub(crate) fn first(&self, most: usize) -> Vec<(ChunkId, u32)> {
-        let all = self
-            .chunks
-            .iter()
-            .flat_map(|(&chunk, entry)| entry.corrupt.keys().map(move |&block| (chunk, block)));
+        self.first_where(most, |_| true)
+    }
+
+    fn first_where(&self, most: usize, is_wanted: fn(&CorruptBlock) -> bool) -> Vec<(ChunkId, u32)> {
+        let all = self.chunks.iter().flat_map(|(&chunk, entry)| {
+            entry.corrupt.iter().filter(|(_, state)| is_wanted(state)).map(move |(&block, _)| (chunk, block))
+        });
         all.take(most).collect()
     }
 

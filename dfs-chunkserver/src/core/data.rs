@@ -17,13 +17,13 @@ pub(super) mod restrictions;
 
 use std::collections::BTreeSet;
 
-use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
+use dfs_proto::ids::{ChunkId, Seq};
 
 use crate::core::Core;
 use crate::core::data::streams::Streams;
 use crate::core::data::sync::{ForwardSyncJob, SyncJob};
-use crate::core::work::AppliedOp;
 use crate::core::work::jobs::Jobs;
+use crate::core::work::{AppliedOp, WriteId};
 
 #[derive(Debug, Default)]
 pub(crate) struct DataPath {
@@ -37,8 +37,8 @@ pub(crate) struct DataPath {
 }
 
 impl Core {
-    /// Records that the local disk has applied a write or truncation of `version`.
-    fn record_applied(&mut self, (chunk, version, seq): (ChunkId, ChunkVersion, Seq), op: AppliedOp) {
+    /// Records that the local disk has applied a write or truncation.
+    fn record_applied(&mut self, WriteId { chunk, version, seq }: WriteId, op: AppliedOp) {
         let replica = self.replicas.get_mut(&chunk).expect("a replica outlives its disk operations");
         replica.mark_on_disk();
         if let Some(to) = op.truncation {

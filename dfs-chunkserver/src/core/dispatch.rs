@@ -13,60 +13,81 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{Effect, Input};
+use crate::core::io::{CallToken, Effect, Input};
 use crate::core::work::timers::Timer;
+use crate::core::work::{ClientWrite, Forwarded};
 
 impl Core {
     /// Handles one input. Appends its effects to `out`, in the order in which the driver must start them.
     pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Effect>) {
-        self.route(now, input, out);
-        let mut released = self.review_moves(now, out);
-        while !released.is_empty() {
-            for (chunk, parked) in released {
-                self.drained(chunk, out);
-                parked.into_iter().for_each(|request| self.route(now, request, out));
-            }
-            released = self.review_moves(now, out);
-        }
+        self.with_effects(out, |core| {
+            core.route(now, input);
+            core.resume_released(now);
+        });
         self.replicas.pack_excess();
     }
 
-    fn route(&mut self, now: Micros, input: Input, out: &mut Vec<Effect>) {
+    /// Reviews the moves, and handles the requests that waited for the replicas that they have released.
+    fn resume_released(&mut self, now: Micros) {
+        while let released = self.review_moves(now)
+            && !released.is_empty()
+        {
+            for (chunk, parked) in released {
+                self.drained(chunk);
+                parked.into_iter().for_each(|request| self.route(now, request));
+            }
+        }
+    }
+
+    /// Runs a request's handler, and refuses the request if that fails.
+    fn serve(&mut self, call: CallToken, handle: impl FnOnce(&mut Core) -> Result<(), Status>) {
+        if let Err(status) = handle(self) {
+            self.work.refuse(call, status);
+        }
+    }
+
+    fn route(&mut self, now: Micros, input: Input) {
         match input {
             Input::Write { call, meta, payload, durable } => {
-                self.client_write(now, call, meta, payload, durable, out);
+                // Punching holes is how a full disk regains space.
+                let fits = meta.zeros;
+                self.take_write(now, ClientWrite { call, meta, payload }, durable, fits);
             }
             Input::Forward { call, meta, payload, durable } => {
-                self.forward(now, call, meta, payload, durable, out);
+                self.forward(now, Forwarded { call, meta, payload }, durable)
             }
-            Input::Peer { token, reply } => self.peer_replied(now, token, reply, out),
-            Input::Disk { token, done } => self.disk_done(now, token, done, out),
+            Input::Peer { token, reply } => self.peer_replied(now, token, reply),
+            Input::Disk { token, done } => self.disk_done(now, token, done),
             Input::Committed(chunks) => self.committed(&chunks),
-            Input::RequestRepair(request) => self.repair_requested(now, &request, out),
-            Input::Sync { call, chunks } => self.client_sync(now, call, &chunks, out),
-            Input::ForwardSync { call, chunks, digest } => self.forward_sync(call, &chunks, digest, out),
-            Input::Registered(body) => self.registered(now, &body, out),
+            Input::RequestRepair(request) => self.repair_requested(now, &request),
+            Input::Sync { call, chunks } => self.client_sync(now, call, &chunks),
+            Input::ForwardSync { call, chunks, digest } => self.forward_sync(call, &chunks, digest),
+            Input::Registered(body) => self.registered(now, &body),
             Input::MasterLost => self.node.unregister(),
-            Input::Heartbeat(body) => self.heartbeat_reply(now, &body, out),
-            Input::Apply { call, body } => self.apply_pushed(now, call, &body, out),
-            Input::Fence { call, body } => self.fence(now, call, &body, out),
-            Input::Reconcile { call, body } => self.reconcile(call, &body, out),
-            Input::AddLearner { call, body } => self.add_learner(now, call, &body, out),
-            Input::Zero { call, body } => self.zero(now, call, &body, out),
-            Input::Delete { call, body } => self.delete(now, call, &body, out),
-            Input::Close { call, body } => self.finalize(now, call, &body, out),
-            Input::CloneChunk { call, body } => self.clone_chunk(now, call, body, out),
-            Input::BuildChunk { call, body } => self.build_chunk(now, call, *body, out),
-            Input::Withdraw { call, body } => self.withdraw(now, call, &body, out),
-            Input::StartScrub { call, body } => self.force_scrubs(now, call, &body, out),
-            Input::ReportReplicas { call, body } => self.report_replicas(call, &body, out),
-            Input::Look { call, body } => self.list_holdings(call, &body, out),
-            Input::Examine { call, body } => self.examine(call, &body, out),
-            Input::HashReplicas { call, body } => self.hash_replicas(now, call, body, out),
-            Input::ReplicaBlocks { call, body } => self.replica_blocks(now, call, body, out),
-            Input::LearnerReportReply { report, status } => {
-                self.learner_report_replied(now, &report, status, out);
+            Input::Heartbeat(body) => self.heartbeat_reply(now, &body),
+            Input::Apply { call, body } => self.serve(call, |core| core.apply_pushed(now, call, &body)),
+            Input::Fence { call, body } => self.serve(call, |core| core.fence(now, call, &body)),
+            Input::Reconcile { call, body } => self.serve(call, |core| core.reconcile(call, &body)),
+            Input::AddLearner { call, body } => self.serve(call, |core| core.add_learner(now, call, &body)),
+            Input::Zero { call, body } => self.zero(now, call, &body),
+            Input::Delete { call, body } => self.serve(call, |core| core.delete(now, call, &body)),
+            Input::Close { call, body } => self.serve(call, |core| core.finalize(now, call, &body)),
+            Input::CloneChunk { call, body } => self.clone_chunk(now, call, body),
+            Input::BuildChunk { call, body } => self.serve(call, |core| core.build_chunk(now, call, *body)),
+            Input::Withdraw { call, body } => self.serve(call, |core| core.withdraw(now, call, &body)),
+            Input::StartScrub { call, body } => self.serve(call, |core| core.force_scrubs(now, call, &body)),
+            Input::ReportReplicas { call, body } => {
+                self.serve(call, |core| core.report_replicas(call, &body))
             }
+            Input::Look { call, body } => self.serve(call, |core| core.list_holdings(call, &body)),
+            Input::Examine { call, body } => self.serve(call, |core| core.examine(call, &body)),
+            Input::HashReplicas { call, body } => {
+                self.serve(call, |core| core.hash_replicas(now, call, body))
+            }
+            Input::ReplicaBlocks { call, body } => {
+                self.serve(call, |core| core.compare_step(now, call, body))
+            }
+            Input::LearnerReportReply { report, status } => self.learner_report_replied(now, &report, status),
             Input::DiskSpace { disk, total_bytes, free_bytes, reclaimable_bytes } => {
                 self.disks.record_space(disk, total_bytes, free_bytes, reclaimable_bytes)
             }
@@ -75,8 +96,8 @@ impl Core {
             Input::DiskHangs { disk } => self.disks.mark_hung(disk),
             Input::DiskReadOnly { disk } => self.disk_is_read_only(now, disk),
             Input::Suspects(chunks) => chunks.into_iter().for_each(|chunk| self.recheck(now, chunk)),
-            Input::Tick => self.tick(now, out),
-            Input::Stop => self.stop(now, out),
+            Input::Tick => self.tick(now),
+            Input::Stop => self.stop(now),
         }
     }
 
@@ -86,43 +107,43 @@ impl Core {
         self.timers.next()
     }
 
-    fn tick(&mut self, now: Micros, out: &mut Vec<Effect>) {
+    fn tick(&mut self, now: Micros) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
-                Timer::Committed => self.send_commit_notices(out),
-                Timer::Resend { chunk, seq } => self.resend(now, chunk, seq, out),
-                Timer::RetrySync { job } => self.retry_sync(job, out),
-                Timer::FenceDeadline { job } => self.fence_deadline(job, out),
-                Timer::Remind { chunk } => self.remind(now, chunk, out),
-                Timer::HighWater => self.persist_high_water(out),
-                Timer::Scrub { disk } => self.scrub(now, disk, out),
-                Timer::Hash { job, disk } => self.hash_next(now, job, disk, out),
-                Timer::HashStall { job } => self.drop_stalled_disks(now, job, out),
-                Timer::Repair { chunk } => self.repair_due(now, chunk, out),
-                Timer::Recheck { disk } => self.next_recheck(now, disk, out),
+                Timer::Committed => self.send_commit_notices(),
+                Timer::Resend { chunk, seq } => self.resend(now, chunk, seq),
+                Timer::RetrySync { job } => self.retry_sync(job),
+                Timer::FenceDeadline { job } => self.fence_deadline(job),
+                Timer::Remind { chunk } => self.remind(now, chunk),
+                Timer::HighWater => self.persist_high_water(),
+                Timer::Scrub { disk } => self.scrub(now, disk),
+                Timer::Hash { job, disk } => self.hash_next(now, job, disk),
+                Timer::HashStall { job } => self.drop_stalled_disks(now, job),
+                Timer::Repair { chunk } => self.repair_due(now, chunk),
+                Timer::Recheck { disk } => self.next_recheck(now, disk),
                 Timer::Moves => self.plan_moves(now),
                 // Every step ends with a review of the moves.
                 Timer::MoveDeadline => {}
-                Timer::Stranded => self.report_stranded(now, out),
+                Timer::Stranded => self.report_stranded(now),
             }
         }
     }
 
     /// Repeats the reports about a chunk that the master has not acted on.
-    fn remind(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn remind(&mut self, now: Micros, chunk: ChunkId) {
         self.reminder_due(chunk);
-        self.remind_learner(now, chunk, out);
-        self.report_stalled_write(now, chunk, out);
+        self.remind_learner(now, chunk);
+        self.report_stalled_write(now, chunk);
     }
 
     /// Stops serving. Operations in flight are answered as they end.
-    fn stop(&mut self, now: Micros, out: &mut Vec<Effect>) {
+    fn stop(&mut self, now: Micros) {
         self.node.stop();
-        self.save_scrubs(now, out);
-        self.persist_high_water(out);
-        self.send_commit_notices(out);
+        self.save_scrubs(now);
+        self.persist_high_water();
+        self.send_commit_notices();
         for chunk in self.replicas.in_use() {
-            self.replicas.step_down(chunk, Status::NotServing, out);
+            self.step_down(chunk, Status::NotServing);
         }
     }
 }

@@ -9,8 +9,10 @@ mod suspicion;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::chunk::Member;
 use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::ChunkId;
+use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -61,7 +63,7 @@ impl Faults {
 
 impl Core {
     /// Takes a replica out of service. The master is told at once and with the next heartbeat (I22).
-    pub(crate) fn fail_replica(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
+    pub(crate) fn fail_replica(&mut self, chunk: ChunkId, fault: DiskFault) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         if replica.state == MemberState::Failed {
             return;
@@ -70,8 +72,16 @@ impl Core {
         self.damage.remove(chunk);
         replica.state = MemberState::Failed;
         self.faults.lost.insert(chunk, None);
-        out.push(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![chunk] }));
-        self.replicas.step_down(chunk, Status::NotServing, out);
+        self.work.emit(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![chunk] }));
+        self.step_down(chunk, Status::NotServing);
+    }
+
+    /// Reports suspicions about this server's own replicas.
+    fn report_own(&mut self, suspicions: impl IntoIterator<Item = (ChunkId, Suspicion)>) {
+        let Some(Member { server, boot }) = self.node.me() else { return };
+        let report = |(chunk, what)| SuspectReport { server, boot, chunk: Some(chunk), what };
+        let reports = suspicions.into_iter().map(report).collect();
+        self.work.emit(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
     }
 
     /// Returns the failed replicas that the heartbeat sent at `t_send` must report.

@@ -142,15 +142,12 @@ impl Heat {
         // Rates below 0.001 requests per second carry no information.
         self.chunks.retain(|_, cost| milli_rate(cost.total() / scale) > 0);
         self.sort();
-        let mut hot: Vec<ChunkHeat> = self
-            .chunks
-            .iter()
-            .map(|(&chunk, cost)| ChunkHeat {
-                chunk,
-                read_milli: milli_rate(cost.read / scale),
-                write_milli: milli_rate(cost.write / scale),
-            })
-            .collect();
+        let heat = |(&chunk, cost): (&ChunkId, &Cost)| ChunkHeat {
+            chunk,
+            read_milli: milli_rate(cost.read / scale),
+            write_milli: milli_rate(cost.write / scale),
+        };
+        let mut hot: Vec<ChunkHeat> = self.chunks.iter().map(heat).collect();
         hot.sort_by_key(|heat| std::cmp::Reverse((heat.read_milli + heat.write_milli, heat.chunk)));
         let rest = hot.split_off(most.min(hot.len()));
         hot.extend(rest.into_iter().filter(|heat| heat.read_milli >= REPORTED_READ_MILLI));
@@ -176,23 +173,15 @@ impl Heat {
     }
 }
 
+#[expect(clippy::cast_precision_loss, reason = "rates are estimates, so 53 bits are enough")]
 fn half_lives(from: Micros, to: Micros) -> f64 {
-    // Rates are estimates, so rounding to 53 bits does not matter.
-    #[expect(clippy::cast_precision_loss, reason = "see above")]
-    let since = to.0.saturating_sub(from.0) as f64;
-    since / HALF_LIFE_US
+    to.0.saturating_sub(from.0) as f64 / HALF_LIFE_US
 }
 
 /// Converts a decayed cost to thousandths of a unit per second: the cost times ln 2, divided by the half-life.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates; never negative")]
 fn milli_rate(cost: f64) -> u64 {
-    let rate = cost * std::f64::consts::LN_2 / (HALF_LIFE_US / 1e6) * 1000.0;
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "saturates, and is never negative"
-    )]
-    let milli = rate as u64;
-    milli
+    (cost * std::f64::consts::LN_2 / (HALF_LIFE_US / 1e6) * 1000.0) as u64
 }
 
 #[cfg(test)]

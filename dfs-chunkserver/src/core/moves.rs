@@ -23,7 +23,7 @@ use dfs_proto::units::{IO_MAX, Micros};
 
 use self::plan::Planner;
 use crate::core::Core;
-use crate::core::io::{DiskDone, DiskIx, DiskOp, Effect, Input};
+use crate::core::io::{DiskDone, DiskIx, DiskOp, Input};
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
@@ -82,23 +82,22 @@ enum Reason {
 enum Phase {
     /// Earlier operations are in flight.
     Waiting,
+    /// The source disk describes the replica.
     Exporting,
     /// The blocks before `next` are being read or staged.
-    Copying {
-        replica: Arc<Exported>,
-        next: u32,
-    },
+    Copying { replica: Arc<Exported>, next: u32 },
+    /// The copy is being synced.
     Syncing(Arc<Exported>),
+    /// The copy becomes a durable replica.
     Importing,
+    /// The original is being removed.
     Evicting,
     /// The replica is released but refuses writes, because `from` may still have a copy of this version. The time of the next
     /// removal is `None` while one is in flight.
-    Frozen {
-        version: ChunkVersion,
-        retry_at: Option<Micros>,
-    },
+    Frozen { version: ChunkVersion, retry_at: Option<Micros> },
     /// The replica is released, and the move's last operation is in flight.
     Abandoned,
+    /// The partial copy is being removed.
     Cleaning,
 }
 
@@ -116,27 +115,20 @@ fn may_move(replica: &Replica) -> bool {
 
 impl Core {
     /// Starts a move, unless the replica is in a state that excludes one.
-    fn begin_move(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        to: DiskIx,
-        reason: Reason,
-        is_urgent: bool,
-    ) -> bool {
+    fn begin_move(&mut self, now: Micros, chunk: ChunkId, to: DiskIx, reason: Reason, urgent: bool) -> bool {
         let is_possible = self.moves.running.len() < MOVES_MAX
             && !self.moves.running.contains_key(&chunk)
             && self.moves.failed.get(&chunk).is_none_or(|at| now.ms_since(*at) >= RETRY_MS)
             && !self.replicas.has_older(chunk)
             // A clone's second operation must go to the disk of its first.
-            && !self.work.in_flight(chunk).any(|work| matches!(work, DiskWork::Clone { .. }));
+            && !self.work.in_flight(chunk).any(|work| matches!(work, DiskWork::Clone(_)));
         let replica = self.replicas.get(&chunk).filter(|replica| is_possible && may_move(replica));
         let Some(from) = replica.map(|replica| replica.disk).filter(|from| !self.disks.has_failed(*from))
         else {
             return false;
         };
         self.track_move(chunk, from, to, reason);
-        if is_urgent {
+        if urgent {
             self.make_urgent(now, chunk);
         }
         true
@@ -164,7 +156,7 @@ impl Core {
     /// Completes the moves that the previous process left with a replica on both disks.
     pub(crate) fn resume_moves(&mut self) {
         for (chunk, from) in self.replicas.take_duplicates() {
-            if let Some(to) = self.replicas.get(&chunk).map(|replica| replica.disk) {
+            if let Some(to) = self.disk_of(chunk) {
                 self.track_move(chunk, from, to, Reason::Duplicate);
             }
         }
@@ -175,8 +167,8 @@ impl Core {
     /// # Errors
     /// `Overloaded` if it can move once other moves, or its previous one, have ended.
     pub(crate) fn make_room(&mut self, now: Micros, chunk: ChunkId) -> Result<bool, Status> {
-        let from = self.replicas.get(&chunk).map(|replica| replica.disk);
-        let Some(from) = from.filter(|from| self.disks.check_space(*from).is_err()) else { return Ok(false) };
+        let from = self.disk_of(chunk).filter(|from| self.disks.check_space(*from).is_err());
+        let Some(from) = from else { return Ok(false) };
         if self.is_moving(chunk) {
             self.make_urgent(now, chunk);
             return Ok(true);
@@ -225,7 +217,7 @@ impl Core {
 
     /// Starts the copies that no longer wait, and abandons the moves that are in the way. Returns the replicas that were
     /// released since the last call, each with its parked requests.
-    pub(crate) fn review_moves(&mut self, now: Micros, out: &mut Vec<Effect>) -> Vec<(ChunkId, Vec<Input>)> {
+    pub(crate) fn review_moves(&mut self, now: Micros) -> Vec<(ChunkId, Vec<Input>)> {
         let (mut ready, mut unwanted, mut frozen) = (Vec::new(), Vec::new(), Vec::new());
         for (&chunk, running) in &self.moves.running {
             let is_in_the_way = || match running.urgent_until {
@@ -247,7 +239,7 @@ impl Core {
             }
         }
         for (chunk, version, retry_at) in frozen {
-            self.review_frozen(now, chunk, version, retry_at, out);
+            self.review_frozen(now, chunk, version, retry_at);
         }
         for chunk in unwanted {
             let is_idle = matches!(self.moves.running[&chunk].phase, Phase::Waiting);
@@ -257,7 +249,7 @@ impl Core {
             } else {
                 self.moves.running.entry(chunk).and_modify(|running| running.interrupted_at = Some(now));
             }
-            self.abandon_move(chunk, out);
+            self.abandon_move(chunk);
             if is_idle {
                 self.forget_move(now, chunk);
             }
@@ -265,9 +257,9 @@ impl Core {
         for chunk in ready {
             match self.moves.running[&chunk].reason {
                 Reason::Duplicate => {
-                    self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: true }, out)
+                    self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: true })
                 }
-                _ => self.move_step(chunk, Phase::Exporting, DiskOp::Export { chunk }, out),
+                _ => self.move_step(chunk, Phase::Exporting, DiskOp::Export { chunk }),
             }
         }
         std::mem::take(&mut self.moves.released)
@@ -280,7 +272,6 @@ impl Core {
         chunk: ChunkId,
         version: ChunkVersion,
         retry_at: Option<Micros>,
-        out: &mut Vec<Effect>,
     ) {
         let to = self.moves.running[&chunk].to;
         if !self.replicas.get(&chunk).is_some_and(|it| it.version == version && it.disk == to && !it.learner)
@@ -289,11 +280,11 @@ impl Core {
             retry_at.into_iter().for_each(|_| self.forget_move(now, chunk));
         } else if retry_at.is_some_and(|at| now >= at) && !self.node.is_stopped() {
             let phase = Phase::Frozen { version, retry_at: None };
-            self.move_step(chunk, phase, DiskOp::Evict { chunk, to_trash: true }, out);
+            self.move_step(chunk, phase, DiskOp::Evict { chunk, to_trash: true });
         }
     }
 
-    fn move_step(&mut self, chunk: ChunkId, phase: Phase, op: DiskOp, out: &mut Vec<Effect>) {
+    fn move_step(&mut self, chunk: ChunkId, phase: Phase, op: DiskOp) {
         let Some(running) = self.moves.running.get_mut(&chunk) else { return };
         let is_at_target = matches!(op, DiskOp::Stage { .. } | DiskOp::Import(_) | DiskOp::Unstage { .. });
         // The last two steps cannot be abandoned, so a client may come to wait for them.
@@ -301,64 +292,54 @@ impl Core {
             running.urgent_until.is_none() && !matches!(phase, Phase::Importing | Phase::Evicting);
         running.phase = phase;
         let disk = if is_at_target { running.to } else { running.from };
-        self.work.disk_as(is_background, disk, DiskWork::Move(chunk), op, out);
+        self.work.disk_as(is_background, disk, DiskWork::Move(chunk), op);
     }
 
     /// Handles the result of a move's step.
-    pub(crate) fn moved_on_disk(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        done: DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn moved_on_disk(&mut self, now: Micros, chunk: ChunkId, done: DiskDone) {
         let Some(running) = self.moves.running.get(&chunk) else { return };
         let (from, to) = (running.from, running.to);
         match (&running.phase, done) {
-            (Phase::Abandoned, _) => self.move_step(chunk, Phase::Cleaning, DiskOp::Unstage { chunk }, out),
+            (Phase::Abandoned, _) => self.move_step(chunk, Phase::Cleaning, DiskOp::Unstage { chunk }),
             (Phase::Cleaning, _) => self.forget_move(now, chunk),
-            (Phase::Exporting, DiskDone::Exported(replica)) => self.exported(now, replica, out),
+            (Phase::Exporting, DiskDone::Exported(replica)) => self.exported(now, replica),
             (Phase::Copying { replica, next }, DiskDone::Blocks(runs)) => {
                 let phase = Phase::Copying { replica: Arc::clone(replica), next: *next };
                 let recent = self.slot_of(chunk).map_or(&[][..], |slot| self.versions.recent(slot, to));
                 let seed = recent.last().copied().filter(|_| self.disks.has_reflinks(to));
-                self.move_step(chunk, phase, DiskOp::Stage { replica: Arc::clone(replica), runs, seed }, out);
+                self.move_step(chunk, phase, DiskOp::Stage { replica: Arc::clone(replica), runs, seed });
             }
-            (Phase::Copying { replica, next }, DiskDone::Done) => {
-                self.copy_from(Arc::clone(replica), *next, out)
-            }
+            (Phase::Copying { replica, next }, DiskDone::Done) => self.copy_from(Arc::clone(replica), *next),
             (Phase::Syncing(replica), DiskDone::Done) => {
-                self.move_step(chunk, Phase::Importing, DiskOp::Import(Arc::clone(replica)), out)
+                self.move_step(chunk, Phase::Importing, DiskOp::Import(Arc::clone(replica)))
             }
             (Phase::Importing, DiskDone::Done) => {
                 self.replicas.get_mut(&chunk).into_iter().for_each(|replica| replica.disk = to);
-                self.slot_of(chunk)
-                    .into_iter()
-                    .for_each(|slot| self.versions.record_arrival(slot, to, chunk));
-                self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: false }, out);
+                if let Some(slot) = self.slot_of(chunk) {
+                    self.versions.record_arrival(slot, to, chunk);
+                }
+                self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: false });
             }
             // The copy may exist nevertheless, so it is now the one to remove.
             (Phase::Importing, done) => {
                 log::warn!(chunk:%, to:% = self.disks.id(to); "cannot complete the replica's move: {done:?}");
-                self.moves
-                    .running
-                    .entry(chunk)
-                    .and_modify(|it| (it.from, it.to, it.bytes) = (to, from, Some(0)));
+                let reverse = |it: &mut Move| (it.from, it.to, it.bytes) = (to, from, Some(0));
+                self.moves.running.entry(chunk).and_modify(reverse);
                 self.note_failed_move(now, chunk);
                 self.pause_moves(now, from);
-                self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: true }, out);
+                self.move_step(chunk, Phase::Evicting, DiskOp::Evict { chunk, to_trash: true });
             }
-            (Phase::Evicting | Phase::Frozen { .. }, done) => self.evicted(now, chunk, &done, out),
+            (Phase::Evicting | Phase::Frozen { .. }, done) => self.evicted(now, chunk, &done),
             (_, done) => {
                 log::warn!(chunk:%, from:% = self.disks.id(from), to:% = self.disks.id(to); "cannot move the replica: {done:?}");
-                self.fail_move(now, chunk, out);
+                self.fail_move(now, chunk);
                 self.pause_moves(now, from);
             }
         }
     }
 
     /// Ends a move whose other copy is gone, and otherwise freezes the replica.
-    fn evicted(&mut self, now: Micros, chunk: ChunkId, done: &DiskDone, out: &mut Vec<Effect>) {
+    fn evicted(&mut self, now: Micros, chunk: ChunkId, done: &DiskDone) {
         let Some(running) = self.moves.running.get_mut(&chunk) else { return };
         let (from, to, bytes) = (running.from, running.to, running.bytes.replace(0));
         let is_held = running.phase.holds();
@@ -374,7 +355,7 @@ impl Core {
         self.work.set_frozen(chunk, frozen_at.is_some());
         self.disks.moved(from, to, bytes.unwrap_or(0));
         if is_held {
-            self.release_replica(chunk, out);
+            self.release_replica(chunk);
         }
         if frozen_at.is_none() {
             self.replicas.remove_older(chunk, from);
@@ -388,44 +369,44 @@ impl Core {
         }
     }
 
-    fn exported(&mut self, now: Micros, replica: Arc<Exported>, out: &mut Vec<Effect>) {
+    fn exported(&mut self, now: Micros, replica: Arc<Exported>) {
         let chunk = replica.chunk();
         if !self.admit_move(now, &replica) {
-            return self.fail_move(now, chunk, out);
+            return self.fail_move(now, chunk);
         }
         if replica.needs_staging() {
             let op = DiskOp::Stage { replica: Arc::clone(&replica), runs: Vec::new(), seed: None };
-            self.move_step(chunk, Phase::Copying { replica, next: 0 }, op, out);
+            self.move_step(chunk, Phase::Copying { replica, next: 0 }, op);
         } else {
-            self.move_step(chunk, Phase::Importing, DiskOp::Import(replica), out);
+            self.move_step(chunk, Phase::Importing, DiskOp::Import(replica));
         }
     }
 
     /// Reads the next blocks from `offset` on, or syncs the copy if there are none.
-    fn copy_from(&mut self, replica: Arc<Exported>, offset: u32, out: &mut Vec<Effect>) {
+    fn copy_from(&mut self, replica: Arc<Exported>, offset: u32) {
         let chunk = replica.chunk();
         let Some(offset) = replica.next_data(offset) else {
             let op = DiskOp::Stage { replica: Arc::clone(&replica), runs: Vec::new(), seed: None };
-            return self.move_step(chunk, Phase::Syncing(replica), op, out);
+            return self.move_step(chunk, Phase::Syncing(replica), op);
         };
         let step = if self.moves.running[&chunk].urgent_until.is_some() { URGENT_STEP } else { IO_MAX };
         let range = Range { offset, len: step.min(self.node.chunk_size().saturating_sub(offset)) };
         let phase = Phase::Copying { replica, next: offset + step };
-        self.move_step(chunk, phase, DiskOp::ReadBlocks { chunk, range }, out);
+        self.move_step(chunk, phase, DiskOp::ReadBlocks { chunk, range });
     }
 
     /// Abandons a move that has no operation in flight.
-    fn fail_move(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn fail_move(&mut self, now: Micros, chunk: ChunkId) {
         if self.moves.running.get(&chunk).is_some_and(|it| it.urgent_until.is_some()) {
             self.note_failed_move(now, chunk);
         }
-        self.abandon_move(chunk, out);
-        self.move_step(chunk, Phase::Cleaning, DiskOp::Unstage { chunk }, out);
+        self.abandon_move(chunk);
+        self.move_step(chunk, Phase::Cleaning, DiskOp::Unstage { chunk });
     }
 
     /// Releases the replica where it is, without waiting for either disk.
-    fn abandon_move(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        self.release_replica(chunk, out);
+    fn abandon_move(&mut self, chunk: ChunkId) {
+        self.release_replica(chunk);
         self.moves.running.entry(chunk).and_modify(|running| running.phase = Phase::Abandoned);
     }
 
@@ -434,11 +415,11 @@ impl Core {
         self.moves.failed.insert(chunk, now);
     }
 
-    fn release_replica(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn release_replica(&mut self, chunk: ChunkId) {
         let Some(running) = self.moves.running.get_mut(&chunk) else { return };
         self.replicas.finish_disk_op(chunk);
         let disk = self.replicas.get(&chunk).map_or(running.from, |replica| replica.disk);
-        self.work.release(chunk, disk, out);
+        self.work.release(chunk, disk);
         self.moves.released.push((chunk, std::mem::take(&mut running.parked)));
     }
 

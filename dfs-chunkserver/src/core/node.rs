@@ -16,14 +16,14 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 
 use crate::core::Core;
-use crate::core::io::{DiskOp, Effect, Identity};
+use crate::core::io::{DiskOp, Identity};
 use crate::core::node::lease::Lease;
 use crate::core::work::DiskWork;
 
 /// Capability keys retained: those of this master's last rotations, and one of the previous master.
 const KEYS_MAX: usize = 4;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Node {
     boot: BootId,
     /// Assigned by the master at registration.
@@ -49,17 +49,12 @@ impl Node {
         let Identity { boot, generation, max_term, max_index } = identity;
         Node {
             boot,
-            num: None,
             chunk_size: CHUNK_SIZE_MAX,
             generation,
             max_term,
             max_index,
             persisted: (generation, max_term, max_index),
-            lease: Lease::default(),
-            keys: VecDeque::new(),
-            stopped: false,
-            events: 0,
-            ended: BTreeMap::new(),
+            ..Node::default()
         }
     }
 
@@ -120,6 +115,12 @@ impl Node {
         }
         self.max_term = term;
         Ok(())
+    }
+
+    /// Calls [`Node::obey`] for a command that a stopping server refuses.
+    pub(crate) fn obey_while_running(&mut self, term: Term) -> Result<(), Status> {
+        self.obey(term)?;
+        if self.stopped { Err(Status::NotServing) } else { Ok(()) }
     }
 
     /// Calls [`Node::obey`] for a command that also needs a valid lease.
@@ -260,14 +261,14 @@ impl Core {
 
     /// Persists the high-water mark on all writable disks, if it has changed. The index changes with every heartbeat,
     /// so a timer persists it. A new term is persisted at once.
-    pub(crate) fn persist_high_water(&mut self, out: &mut Vec<Effect>) {
+    pub(crate) fn persist_high_water(&mut self) {
         if self.node.persisted == self.high_water() {
             return;
         }
         self.node.persisted = self.high_water();
         let (generation, term, index) = self.node.persisted;
         for disk in self.disks.writable() {
-            self.work.disk(disk, DiskWork::Nothing, DiskOp::HighWater { generation, term, index }, out);
+            self.work.disk(disk, DiskWork::Nothing, DiskOp::HighWater { generation, term, index });
         }
     }
 }

@@ -21,7 +21,7 @@ mod packed;
 mod pages;
 mod interner;
 
-use dfs_proto::chunk::{ForwardKind, ForwardMeta, Given, Member, Range};
+use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Given, Member, Range};
 use dfs_proto::control::{ActiveConfig, OpRecord, ReplicaClass};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, Ino, OpId, OpenNum, Seq, ServerNum, SessionId, SizeEpoch, Term,
@@ -38,7 +38,7 @@ use crate::core::replica::primary_state::PrimaryState;
 use crate::core::replica::pull::LearnerState;
 use crate::core::replica::seq_window::SeqWindow;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Replica {
     pub(crate) chunk: ChunkId,
     /// The disk that has the file, or will have it after the first write.
@@ -96,9 +96,10 @@ pub(crate) struct Replica {
 }
 
 /// The history of a replica's data.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Origin {
     /// This process has held it since it was created or joined its configuration.
+    #[default]
     Held,
     /// It was on the disk when this process started.
     Found {
@@ -109,9 +110,10 @@ pub(crate) enum Origin {
 }
 
 /// A replica's membership state.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum MemberState {
     /// Found on disk, and never confirmed for this incarnation.
+    #[default]
     Unconfirmed,
     /// Confirmed for this incarnation, but under an earlier registration. It applies forwarded writes and serves no
     /// clients.
@@ -139,13 +141,11 @@ pub(crate) struct Applying {
 impl Replica {
     pub(crate) fn found(found: &FoundReplica) -> Replica {
         Replica {
-            disk: found.disk,
             has_file: true,
             version: found.version,
             config: found.config,
             open_num: found.open_num,
             finalized: found.finalized.is_some(),
-            finalized_in: Term(0),
             digest: found.finalized,
             size_epoch: found.size_epoch,
             ino: found.ino,
@@ -160,41 +160,13 @@ impl Replica {
 
     /// Creates a replica without a file or a configuration.
     pub(crate) fn empty(chunk: ChunkId, disk: DiskIx) -> Replica {
-        Replica {
-            chunk,
-            disk,
-            has_file: false,
-            version: ChunkVersion(0),
-            config: ConfigNum(0),
-            open_num: OpenNum(0),
-            finalized: false,
-            finalized_in: Term(0),
-            digest: None,
-            header_due: false,
-            lossy: ChunkVersion(0),
-            size_epoch: SizeEpoch(0),
-            epoch_before_truncation: None,
-            ino: Ino(0),
-            index: ChunkIndex(0),
-            note: None,
-            members: Vec::new(),
-            origin: Origin::Held,
-            state: MemberState::Unconfirmed,
-            withdrawn: ConfigNum(0),
-            learner: false,
-            suspect_base: false,
-            goal: 0,
-            is_coded: false,
-            applied: SeqWindow::default(),
-            committed: Seq(0),
-            ops: OpTable::default(),
-            pending: Vec::new(),
-            applying: Vec::new(),
-            begun: Begun::default(),
-            disk_ops: 0,
-            primary: None,
-            learner_state: None,
-        }
+        Replica { chunk, disk, ..Replica::default() }
+    }
+
+    /// Creates a replica without a file, with the file slot and the epochs of a FORWARD.
+    pub(crate) fn named_by(meta: &ForwardMeta) -> Replica {
+        let ForwardMeta { chunk, version, config, open_num, size_epoch, ino, index, .. } = *meta;
+        Replica { chunk, version, config, open_num, size_epoch, ino, index, ..Replica::default() }
     }
 
     pub(crate) fn header(&self) -> ReplicaHeader {
@@ -237,6 +209,12 @@ impl Replica {
             note: None,
             given: Given::default(),
         }
+    }
+
+    /// Returns the request that another server syncs all writes that were applied here.
+    pub(crate) fn sync_request(&self, to: BootId) -> ForwardSyncChunk {
+        let Replica { chunk, version, config, committed, .. } = *self;
+        ForwardSyncChunk { chunk, version, config, seq: self.applied.highest(), committed, to }
     }
 
     /// Returns the size epoch of the last truncation that was applied locally.
@@ -323,14 +301,14 @@ impl Replica {
         self.members.first().is_some_and(|first| first.server == me)
     }
 
+    /// Returns whether the master has confirmed the replica as a member, under any registration of this process.
+    pub(crate) fn is_member(&self) -> bool {
+        matches!(self.state, MemberState::Active | MemberState::Reconfirming)
+    }
+
     /// Returns whether the replica takes part in writes of `version`, which needs a confirmation in this process.
     pub(crate) fn takes_part(&self) -> bool {
-        match self.state {
-            MemberState::Active | MemberState::Reconfirming | MemberState::Learner => true,
-            MemberState::Unconfirmed | MemberState::Fenced | MemberState::Removed | MemberState::Failed => {
-                false
-            }
-        }
+        self.is_member() || self.state == MemberState::Learner
     }
 
     /// Returns the learner that must have every acknowledged or synced write, like a member.

@@ -9,7 +9,7 @@ use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
-use crate::core::io::{DiskIx, DiskOp, Effect};
+use crate::core::io::{DiskIx, DiskOp};
 use crate::core::work::DiskWork;
 
 /// Most slots that are remembered: 16 TiB of files, in about 30 MB.
@@ -70,7 +70,7 @@ impl Core {
     }
 
     /// Shares a promoted learner's blocks with the versions that were copied at the same time, and so could not be its seed.
-    pub(crate) fn share_with_versions(&mut self, chunk: ChunkId, disk: DiskIx, out: &mut Vec<Effect>) {
+    pub(crate) fn share_with_versions(&mut self, chunk: ChunkId, disk: DiskIx) {
         let Some(slot) = self.slot_of(chunk).filter(|_| self.disks.has_reflinks(disk)) else { return };
         self.versions.record_arrival(slot, disk, chunk);
         let [others @ .., _] = self.versions.recent(slot, disk) else { return };
@@ -79,17 +79,17 @@ impl Core {
         if !versions.is_empty() && shares.len() < SHARES_MAX {
             shares.push_back(DiskOp::Share { chunk, versions });
             if shares.len() == 1 {
-                self.work.disk_as(true, disk, DiskWork::Share(disk), shares[0].clone(), out);
+                self.work.disk_as(true, disk, DiskWork::Share(disk), shares[0].clone());
             }
         }
     }
 
     /// Starts the disk's next deduplication. A failed one only costs space.
-    pub(crate) fn shared_on_disk(&mut self, disk: DiskIx, out: &mut Vec<Effect>) {
+    pub(crate) fn shared_on_disk(&mut self, disk: DiskIx) {
         let shares = self.versions.shares.entry(disk).or_default();
         shares.pop_front();
         if let Some(next) = shares.front() {
-            self.work.disk_as(true, disk, DiskWork::Share(disk), next.clone(), out);
+            self.work.disk_as(true, disk, DiskWork::Share(disk), next.clone());
         }
     }
 }

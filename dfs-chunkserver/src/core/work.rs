@@ -1,4 +1,4 @@
-//! Tracks outstanding disk operations and peer requests by token. Uses only `io`.
+//! Collects the effects of a step, and tracks outstanding disk operations and peer requests by token. Uses only `io`.
 //!
 //! A token is valid once, so a duplicate result is ignored. While a replica moves to another disk, its operations are held
 //! here, and then go to the disk that has it.
@@ -13,11 +13,13 @@ use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpId, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 
-use crate::core::io::{CallToken, DiskIx, DiskOp, DiskTask, DiskToken, Effect, PeerToken};
+use crate::core::io::{CallToken, DiskIx, DiskOp, DiskTask, DiskToken, Effect, PeerToken, Reply};
 use crate::core::work::jobs::JobId;
 
 #[derive(Debug, Default)]
 pub(crate) struct Work {
+    /// The driver's list during a step, and otherwise empty.
+    effects: Vec<Effect>,
     next: u64,
     disk: BTreeMap<DiskToken, Started>,
     peer: BTreeMap<PeerToken, PeerWork>,
@@ -58,170 +60,109 @@ pub(crate) enum DiskWork {
     /// The result is not needed.
     Nothing,
     /// A primary's write or truncation.
-    PrimaryWrite {
-        id: WriteId,
-        op: AppliedOp,
-    },
+    PrimaryWrite { id: WriteId, op: AppliedOp },
     /// A primary's sync after a durable write.
     PrimarySync(WriteId),
     /// A secondary's sync after a durable write, with the calls that await it.
-    SecondarySync {
-        chunk: ChunkId,
-        calls: Vec<CallToken>,
-    },
+    SecondarySync { chunk: ChunkId, calls: Vec<CallToken> },
     /// The check whether a write fits on the primary's nearly full disk.
-    SpaceCheck {
-        call: CallToken,
-        meta: Box<WriteMeta>,
-        payload: Bytes,
-        status: Status,
-    },
+    SpaceCheck { write: Box<ClientWrite>, status: Status },
     /// A FORWARD at a secondary or learner.
-    Forward {
-        chunk: ChunkId,
-        version: ChunkVersion,
-        seq: Seq,
-        op: AppliedOp,
-    },
+    Forward { id: WriteId, op: AppliedOp },
     /// A learner's write of a piece from the primary.
-    Backfill {
-        chunk: ChunkId,
-        ranges: Vec<Range>,
-        version: ChunkVersion,
-        call: CallToken,
-    },
+    Backfill { chunk: ChunkId, ranges: Vec<Range>, version: ChunkVersion, call: CallToken },
     /// A learner's comparison of a part.
-    Compare {
-        chunk: ChunkId,
-        first_block: u32,
-        call: CallToken,
-    },
+    Compare { chunk: ChunkId, first_block: u32, call: CallToken },
     /// A learner's preparation of its replica.
-    Begin {
-        chunk: ChunkId,
-        call: CallToken,
-    },
+    Begin { chunk: ChunkId, call: CallToken },
     /// The local part of a client's sync.
-    Sync {
-        job: JobId,
-        chunks: Vec<ChunkId>,
-    },
+    Sync { job: JobId, chunks: Vec<ChunkId> },
     /// The sync for a primary's FORWARD_SYNC.
-    ForwardSync {
-        job: JobId,
-        chunks: Vec<ChunkId>,
-    },
+    ForwardSync { job: JobId, chunks: Vec<ChunkId> },
     /// The digest that a FORWARD_SYNC requested.
-    ForwardDigest {
-        job: JobId,
-    },
-    Fence {
-        job: JobId,
-        chunks: Vec<ChunkId>,
-    },
+    ForwardDigest { job: JobId },
+    /// The fences of a FENCE on one disk.
+    Fence { job: JobId, chunks: Vec<ChunkId> },
     /// The verification of a fenced replica's blocks.
-    Verify {
-        disk: DiskIx,
-        chunk: ChunkId,
-    },
+    Verify { disk: DiskIx, chunk: ChunkId },
     /// The check whether a suspect replica is readable, as a member of this configuration.
-    Recheck {
-        disk: DiskIx,
-        chunk: ChunkId,
-        of: (ChunkVersion, ConfigNum),
-    },
-    Reconcile {
-        call: CallToken,
-        chunk: ChunkId,
-    },
+    Recheck { disk: DiskIx, chunk: ChunkId, of: (ChunkVersion, ConfigNum) },
+    /// The sync of a fenced replica that continues without enough other members.
+    Reconcile { call: CallToken, chunk: ChunkId },
     /// A learner's write of a piece that it pulled from a member.
     Pulled(Pulled),
     /// The primary's read of a backfill part's checksums or data.
     BackfillRead(BackfillId),
     /// The primary's own digest, to compare with the learner's.
     BackfillDigest(BackfillId),
-    Finalize {
-        job: JobId,
-        chunks: Vec<ChunkId>,
-    },
-    /// The clone of replica `from`, whose digest is `digest`, into `to`.
-    Clone {
-        call: CallToken,
-        from: ChunkId,
-        digest: u128,
-        to: ChunkId,
-    },
+    /// The finalizations of a CLOSE on one disk.
+    Finalize { job: JobId, chunks: Vec<ChunkId> },
+    /// The clone of a replica, or the verification of its source.
+    Clone(Cloning),
     /// A read of blocks for another server's fetch.
-    ServeFetch {
-        chunk: ChunkId,
-        range: Range,
-        call: CallToken,
-        is_background: bool,
-    },
+    ServeFetch(ServedFetch),
     /// A step of a build, or with `None` its beginning or end.
-    Build {
-        job: JobId,
-        step: Option<u32>,
-    },
+    Build { job: JobId, step: Option<u32> },
     /// The primary's read of repair data for a secondary.
-    RepairRead {
-        chunk: ChunkId,
-        version: ChunkVersion,
-    },
+    RepairRead { chunk: ChunkId, version: ChunkVersion },
     /// The repair of the primary's corrupt blocks.
-    RepairPrimary {
-        chunk: ChunkId,
-        version: ChunkVersion,
-        range: Range,
-    },
+    RepairPrimary { chunk: ChunkId, version: ChunkVersion, range: Range },
     /// A secondary's repair of its corrupt blocks.
-    RepairSecondary {
-        chunk: ChunkId,
-        range: Range,
-        call: CallToken,
-    },
-    Scrub {
-        disk: DiskIx,
-        chunk: ChunkId,
-        from: Option<u32>,
-    },
+    RepairSecondary { chunk: ChunkId, range: Range, call: CallToken },
+    /// A step of a disk's scrub pass.
+    Scrub { disk: DiskIx, chunk: ChunkId, from: Option<u32> },
     /// A replica's header and table, outside the disk's pass.
-    ScrubHead {
-        disk: DiskIx,
-    },
+    ScrubHead { disk: DiskIx },
     /// A step of a hash job on one disk.
-    Hash {
-        job: JobId,
-        disk: DiskIx,
-    },
+    Hash { job: JobId, disk: DiskIx },
     /// A step in the comparison or the repair of a replica's blocks.
-    Blocks {
-        call: CallToken,
-        chunk: ChunkId,
-    },
+    Blocks { call: CallToken, chunk: ChunkId },
     /// The search for saved blocks, which continues on the next disk.
-    SavedBlocks {
-        call: CallToken,
-        disk: DiskIx,
-        op: Box<DiskOp>,
-    },
+    SavedBlocks { call: CallToken, disk: DiskIx, op: Box<DiskOp> },
     /// A step of a replica's move to another disk.
     Move(ChunkId),
     /// The deduplication of a replica against its other versions.
     Share(DiskIx),
-    Trash {
-        job: JobId,
-        chunk: ChunkId,
-    },
-    CheckFiles {
-        job: JobId,
-        disk: DiskIx,
-        chunks: Vec<ChunkId>,
-    },
-    Examine {
-        call: CallToken,
-        chunk: ChunkId,
-    },
+    /// The deletion of a replica's file.
+    Trash { job: JobId, chunk: ChunkId },
+    /// The check that the replicas in a listing have their files.
+    CheckFiles { job: JobId, disk: DiskIx, chunks: Vec<ChunkId> },
+    /// The verification of a replica for the master's consistency check.
+    Examine { call: CallToken, chunk: ChunkId },
+}
+
+/// A client's WRITE that has no sequence number yet.
+#[derive(Debug)]
+pub(crate) struct ClientWrite {
+    pub(crate) call: CallToken,
+    pub(crate) meta: WriteMeta,
+    pub(crate) payload: Bytes,
+}
+
+/// Another server's FORWARD.
+#[derive(Debug)]
+pub(crate) struct Forwarded {
+    pub(crate) call: CallToken,
+    pub(crate) meta: ForwardMeta,
+    pub(crate) payload: Bytes,
+}
+
+/// The clone of replica `from`, whose digest is `digest`, into `to`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cloning {
+    pub(crate) call: CallToken,
+    pub(crate) from: ChunkId,
+    pub(crate) digest: u128,
+    pub(crate) to: ChunkId,
+}
+
+/// Another server's request for blocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServedFetch {
+    pub(crate) chunk: ChunkId,
+    pub(crate) range: Range,
+    pub(crate) call: CallToken,
+    pub(crate) is_background: bool,
 }
 
 /// Identifies a primary's write.
@@ -230,6 +171,12 @@ pub(crate) struct WriteId {
     pub(crate) chunk: ChunkId,
     pub(crate) version: ChunkVersion,
     pub(crate) seq: Seq,
+}
+
+impl WriteId {
+    pub(crate) fn of(meta: &ForwardMeta) -> WriteId {
+        WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq }
+    }
 }
 
 /// Identifies a primary's backfill and one of its parts. `part` is `None` for messages about the whole backfill.
@@ -279,57 +226,55 @@ impl AppliedOp {
 /// The purpose of a request to a peer.
 #[derive(Debug)]
 pub(crate) enum PeerWork {
-    Write {
-        id: WriteId,
-        /// The member is to sync after the write.
-        durable: bool,
-    },
-    Sync {
-        job: JobId,
-        to: Member,
-        chunks: Vec<ForwardSyncChunk>,
-    },
+    /// A forwarded write. With `durable`, the member is to sync after it.
+    Write { id: WriteId, durable: bool },
+    /// A member's part of a client's sync.
+    Sync { job: JobId, to: Member, chunks: Vec<ForwardSyncChunk> },
+    /// A primary's message to a learner.
     Backfill(BackfillId),
     /// A learner's fetch of missing blocks.
     Pull(Pulled),
     /// A build's fetch from one source: for a step, or with `None` of the stripe's table.
-    Build {
-        job: JobId,
-        step: Option<u32>,
-        source: u8,
-    },
+    Build { job: JobId, step: Option<u32>, source: u8 },
     /// The primary's fetch of repair data for its own blocks.
-    Fetch {
-        chunk: ChunkId,
-        version: ChunkVersion,
-    },
+    Fetch { chunk: ChunkId, version: ChunkVersion },
     /// Repair data for a secondary.
-    Repair {
-        chunk: ChunkId,
-        version: ChunkVersion,
-    },
+    Repair { chunk: ChunkId, version: ChunkVersion },
 }
 
 impl Work {
+    pub(super) fn swap_effects(&mut self, effects: &mut Vec<Effect>) {
+        std::mem::swap(&mut self.effects, effects);
+    }
+
+    pub(crate) fn emit(&mut self, effect: Effect) {
+        self.effects.push(effect);
+    }
+
+    pub(crate) fn reply(&mut self, call: CallToken, reply: Reply) {
+        self.emit(Effect::Reply { call, reply });
+    }
+
+    pub(crate) fn reply_all(&mut self, calls: impl IntoIterator<Item = CallToken>, reply: &Reply) {
+        calls.into_iter().for_each(|call| self.reply(call, reply.clone()));
+    }
+
+    pub(crate) fn refuse(&mut self, call: CallToken, status: Status) {
+        self.reply(call, Reply::Failed(status));
+    }
+
     /// Returns a number that is unique within this process.
     pub(crate) fn number(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
-    pub(crate) fn disk(&mut self, disk: DiskIx, work: DiskWork, op: DiskOp, out: &mut Vec<Effect>) {
-        self.disk_as(false, disk, work, op, out);
+    pub(crate) fn disk(&mut self, disk: DiskIx, work: DiskWork, op: DiskOp) {
+        self.disk_as(false, disk, work, op);
     }
 
     /// Like [`Work::disk`], and sets [`DiskTask::is_background`].
-    pub(crate) fn disk_as(
-        &mut self,
-        is_background: bool,
-        disk: DiskIx,
-        work: DiskWork,
-        op: DiskOp,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn disk_as(&mut self, is_background: bool, disk: DiskIx, work: DiskWork, op: DiskOp) {
         let replica = op.replica().filter(|_| !matches!(work, DiskWork::Move(_)));
         if let Some(held) = replica.and_then(|chunk| self.held.get_mut(&chunk)) {
             return held.push((work, op));
@@ -343,7 +288,7 @@ impl Work {
         let op = if changes_data && is_frozen { DiskOp::Refuse } else { op };
         let token = DiskToken(self.number());
         self.disk.insert(token, Started { work, disk, source: op.source(), chunk });
-        out.push(Effect::Disk(DiskTask { disk, token, op, is_background }));
+        self.emit(Effect::Disk(DiskTask { disk, token, op, is_background }));
     }
 
     /// Holds the replica's further operations until [`Work::release`].
@@ -357,9 +302,9 @@ impl Work {
     }
 
     /// Starts the held operations on `disk`.
-    pub(crate) fn release(&mut self, chunk: ChunkId, disk: DiskIx, out: &mut Vec<Effect>) {
+    pub(crate) fn release(&mut self, chunk: ChunkId, disk: DiskIx) {
         for (work, op) in self.held.remove(&chunk).unwrap_or_default() {
-            self.disk(disk, work, op, out);
+            self.disk(disk, work, op);
         }
     }
 
@@ -387,27 +332,19 @@ impl Work {
         work: PeerWork,
         meta: ForwardMeta,
         payload: Bytes,
-        out: &mut Vec<Effect>,
     ) -> PeerToken {
         let durable = matches!(work, PeerWork::Write { durable: true, .. });
         let token = PeerToken(self.number());
         self.peer.insert(token, work);
         let meta = ForwardMeta { to: to.boot, ..meta };
-        out.push(Effect::Forward { to, token, meta, payload, durable });
+        self.emit(Effect::Forward { to, token, meta, payload, durable });
         token
     }
 
-    pub(crate) fn sync(
-        &mut self,
-        to: Member,
-        work: PeerWork,
-        chunks: Vec<ForwardSyncChunk>,
-        digest: bool,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn sync(&mut self, to: Member, work: PeerWork, chunks: Vec<ForwardSyncChunk>, digest: bool) {
         let token = PeerToken(self.number());
         self.peer.insert(token, work);
-        out.push(Effect::ForwardSync { to, token, chunks, digest });
+        self.emit(Effect::ForwardSync { to, token, chunks, digest });
     }
 
     /// Returns the operation's purpose and its [source](DiskOp::source).

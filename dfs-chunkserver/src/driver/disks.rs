@@ -262,7 +262,7 @@ impl DiskHandle {
             let began = ends_with_sync(op).then(clock::now);
             let done = execute(&self.store, context, op);
             if let Some(began) = began {
-                self.times.syncs.took_us(clock::now().0.saturating_sub(began.0));
+                self.times.syncs.took_us(clock::since(began).0);
             }
             self.count_error(&done);
             return done;
@@ -270,7 +270,7 @@ impl DiskHandle {
         let (average, _) = self.pace();
         let began = clock::now();
         let done = execute(&self.store, context, op);
-        self.wrote(average, clock::now(), began);
+        self.wrote(average, clock::since(began).0);
         self.tidy_soon();
         self.count_error(&done);
         if done == DiskDone::Failed(DiskFault::Io) {
@@ -318,7 +318,7 @@ impl DiskHandle {
         let job = move || {
             let began = clock::now();
             if disk.store.probe().is_ok() {
-                disk.latency.lock().end_period(clock::now().0.saturating_sub(began.0));
+                disk.latency.lock().end_period(clock::since(began).0);
             }
             disk.is_probing.store(false, Ordering::Release);
         };
@@ -367,8 +367,7 @@ impl DiskHandle {
         self.queue.push(Ticket::REQUIRED_UPKEEP, Box::new(job));
     }
 
-    fn wrote(&self, average: &AtomicU64, now: Micros, began: Micros) {
-        let took = now.0.saturating_sub(began.0);
+    fn wrote(&self, average: &AtomicU64, took: u64) {
         self.times.writes.took_us(took);
         let old = average.load(Ordering::Relaxed);
         // Concurrent updates can lose a sample, which is acceptable for an average.
@@ -503,14 +502,8 @@ fn ticket_of(op: &DiskOp, is_background: bool) -> Ticket {
         _ => 0,
     };
     let is_for_client = !is_background && matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
-    Ticket {
-        class,
-        is_for_client,
-        is_optional: false,
-        chunk: op.replica(),
-        written_bytes: written_bytes as u64,
-        reader: None,
-    }
+    let (chunk, written_bytes) = (op.replica(), written_bytes as u64);
+    Ticket { class, is_for_client, is_optional: false, chunk, written_bytes, reader: None }
 }
 
 impl std::fmt::Debug for DiskHandle {

@@ -76,11 +76,9 @@ fn failed(disk: &DiskHandle, error: &dyn std::error::Error) -> (Status, String) 
 fn list(server: &Server, disk: Option<&DiskHandle>, request: &ListHeaders) -> Outcome<ListHeaders> {
     let Some(disk) = disk else {
         if server.with_core(|core| core.is_incomplete()) {
-            let why =
-                "the server is running without one of its disks: restore the disk, or restart without its \
-                 --disk option"
-                    .to_owned();
-            return Err((Status::DiskFailed, why));
+            let why = "the server is running without one of its disks: restore the disk, or restart \
+                       without its --disk option";
+            return Err((Status::DiskFailed, why.to_owned()));
         }
         return Ok((HeaderPart { disk: None, replicas: Vec::new(), next: None }, Bytes::new()));
     };
@@ -121,10 +119,8 @@ fn read_copy(_: &Server, disk: Option<&DiskHandle>, request: &ReadCopy) -> Outco
         return Err((Status::TooLarge, "the read exceeds the limit of 1 MiB".to_owned()));
     }
     if !log_mirror::is_file(&request.name) {
-        return Err((
-            Status::NotFound,
-            format!("{} is not part of a metadata log mirror", request.name.as_str()),
-        ));
+        let why = format!("{} is not part of a metadata log mirror", request.name.as_str());
+        return Err((Status::NotFound, why));
     }
     let bytes = read(disk, request).map_err(|error| failed(disk, &error))?;
     Ok((CopyBytes { crc: crc32c(&bytes) }, bytes))

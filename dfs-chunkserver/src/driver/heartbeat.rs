@@ -24,7 +24,7 @@ use crate::core::io::Input;
 use crate::driver::load::{At, Environment};
 use crate::driver::requests::FromMaster;
 use crate::driver::server::{Report, Server};
-use crate::driver::startup::{Ids, disk_report, public_addr};
+use crate::driver::startup::{Ids, disk_report, first_registration};
 use crate::log_mirror::MirrorStatus;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -43,14 +43,6 @@ const INVENTORY_PAUSE: Duration = Duration::from_millis(1);
 const TURN_LIMIT: Duration = Duration::from_hours(12);
 /// Busiest chunks named in a heartbeat.
 const HOT_MAX: usize = 64;
-
-/// Whether the master has events left after a heartbeat.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Events {
-    NoneKnown,
-    /// The reply was full and did not renew the lease, so the next heartbeat follows at once.
-    MoreWaiting,
-}
 
 /// The connection to the master, and the state that is reported over it.
 pub(crate) struct Link {
@@ -147,30 +139,20 @@ impl Link {
         let register = Register {
             cluster: Some(self.cluster),
             generation,
-            server: self.ids.server,
-            boot: self.ids.boot,
-            os_boot: self.ids.os_boot,
             hb_ctr: self.server.disks().iter().map(|disk| disk.store.hb_ctr()).max().unwrap_or(0),
-            name: self.config.name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            tcp: public_addr(&self.config, &self.addr),
-            unix: self.config.unix.as_ref().map(|path| path.display().to_string()),
-            labels: self.config.labels.clone(),
             disks: self.disk_reports(),
             max_term: term,
             max_meta_index: index,
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
-            previous: Default::default(),
             stopped_cleanly: self.server.disks().iter().all(|disk| disk.store.was_clean()),
             revocations: self.keyring.trust().revocations.clone(),
+            ..first_registration(&self.config, self.ids, &self.addr)
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);
         notify::status(&format!("serving at {} as {}", self.addr, registered.num));
         self.server.input(Input::Registered(registered.clone()));
-        if let Some(peers) = self.server.peers() {
-            peers.set_hello(self.hello());
-        }
+        self.server.peers().set_hello(self.hello());
         self.fetch_servers(conn).await?;
         Ok(registered)
     }
@@ -178,11 +160,8 @@ impl Link {
     /// Sends one part of the inventory. Returns where the next one begins.
     async fn send_inventory_part(&self, conn: &Conn, upto: ChunkId) -> Result<Option<ChunkId>, CallError> {
         let (replicas, next) = self.server.with_core(|core| core.inventory_part(upto, PACED_INVENTORY_PART));
-        conn.call(
-            &Inventory { boot: self.ids.boot, replicas, last: next.is_none(), turn: false },
-            CALL_LIMIT,
-        )
-        .await?;
+        let part = Inventory { boot: self.ids.boot, replicas, last: next.is_none(), turn: false };
+        conn.call(&part, CALL_LIMIT).await?;
         Ok(next)
     }
 
@@ -232,7 +211,8 @@ impl Link {
             tokio::select! {
                 () = conn.wait_closed() => return Err(CallError::Closed),
                 _ = ticks.tick() => {
-                    if self.beat(conn, registered.generation).await? == Events::MoreWaiting {
+                    let has_more_events = self.beat(conn, registered.generation).await?;
+                    if has_more_events {
                         ticks.reset_immediately();
                     }
                     if self.server.reregister.load(Ordering::Relaxed) {
@@ -251,19 +231,14 @@ impl Link {
                     Some(report) => self.send_report(conn, report),
                     None => return Err(CallError::Closed),
                 },
-                () = self.servers_wanted() => self.fetch_servers(conn).await?,
+                () = self.server.peers().stale.notified() => self.fetch_servers(conn).await?,
             }
         }
     }
 
-    async fn servers_wanted(&self) {
-        match self.server.peers() {
-            Some(peers) => peers.stale.notified().await,
-            None => std::future::pending().await,
-        }
-    }
-
-    async fn beat(&self, conn: &Conn, generation: Generation) -> Result<Events, CallError> {
+    /// Sends a heartbeat. Returns whether the reply was full of events and did not renew the lease, so that the next
+    /// heartbeat must follow at once.
+    async fn beat(&self, conn: &Conn, generation: Generation) -> Result<bool, CallError> {
         self.server.check_disk_health();
         let t_send = clock::now();
         let load = self.load(t_send);
@@ -290,10 +265,10 @@ impl Link {
                 self.server.input(Input::Heartbeat(reply.body));
                 // A stopping server applies no events, and would receive the same ones again.
                 let has_advanced = self.server.with_core(|core| core.applied_events()) > heartbeat.applied;
-                Ok(if is_full && has_advanced { Events::MoreWaiting } else { Events::NoneKnown })
+                Ok(is_full && has_advanced)
             }
             // The master is slow or busy. The lease is still running, and the next heartbeat may succeed.
-            Err(CallError::Deadline | CallError::Status(Status::Overloaded, _)) => Ok(Events::NoneKnown),
+            Err(CallError::Deadline | CallError::Status(Status::Overloaded, _)) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -301,8 +276,7 @@ impl Link {
     /// Returns the load since the previous heartbeat.
     fn load(&self, now: Micros) -> ServerLoad {
         let worst_disk_us = self.server.disks().iter().map(|disk| disk.take_waited(now)).max().unwrap_or(0);
-        let at = At { now, cpu: clock::cpu(), worker_busy: clock::worker_busy() };
-        self.server.load.sample(at, Environment { cores: self.cores, worst_disk_us })
+        self.server.load.sample(At::measure(now), Environment { cores: self.cores, worst_disk_us })
     }
 
     fn disk_reports(&self) -> Vec<DiskReport> {
@@ -315,9 +289,8 @@ impl Link {
     }
 
     async fn fetch_servers(&self, conn: &Conn) -> Result<(), CallError> {
-        if let Some(peers) = self.server.peers() {
-            peers.set_servers(&conn.call(&peers.request(), CALL_LIMIT).await?.body);
-        }
+        let peers = self.server.peers();
+        peers.set_servers(&conn.call(&peers.request(), CALL_LIMIT).await?.body);
         Ok(())
     }
 
@@ -355,10 +328,7 @@ fn deliver_learner_reply(server: &Arc<Server>, report: LearnerReady, result: Res
             );
             status
         }
-        Err(error) => {
-            log::debug!("cannot send a backfill report: {error}");
-            return;
-        }
+        Err(error) => return log::debug!("cannot send a backfill report: {error}"),
     };
     server.input(Input::LearnerReportReply { report, status });
 }
@@ -369,9 +339,4 @@ pub(crate) async fn say_goodbye(conn: Option<Conn>, ids: Ids, limit: Duration) {
     if let Err(error) = conn.call(&GracefulStop { boot: ids.boot }, limit).await {
         log::warn!("cannot notify the master of the shutdown: {error}");
     }
-}
-
-/// Returns the time elapsed since `began`.
-pub(crate) fn since(began: Micros) -> Duration {
-    Duration::from_micros(clock::now().0.saturating_sub(began.0))
 }

@@ -80,11 +80,8 @@ impl Hotplug {
     /// Measures an open disk, resumes its drain and starts its tasks.
     pub(crate) fn attend(&mut self, disk: &Arc<DiskHandle>) {
         let (server, mut tasks) = (&self.server, JoinSet::new());
-        tasks.spawn(saved_masters::keep_current(
-            disk.path.clone(),
-            self.label.cluster,
-            self.masters.learned(),
-        ));
+        let (path, cluster) = (disk.path.clone(), self.label.cluster);
+        tasks.spawn(saved_masters::keep_current(path, cluster, self.masters.learned()));
         tasks.spawn(saved_revocations::keep_current(disk.path.clone(), self.keyring.clone()));
         tasks.spawn(list::keep_current(disk.path.clone(), self.mirror_status.clone()));
         tasks.spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
@@ -214,12 +211,8 @@ impl Hotplug {
 async fn close(server: Arc<Server>, mirrors: Arc<Mutex<MirrorSet<RealDisk>>>, disk: Arc<DiskHandle>) {
     let (id, ix, path, store) =
         (disk.store.label().disk, disk.ix, shown(&disk.path), Arc::downgrade(&disk.store));
-    let report = DiskReport {
-        disk: id,
-        path: path.clone(),
-        state: Some(DiskState::Draining),
-        ..DiskReport::default()
-    };
+    let state = Some(DiskState::Draining);
+    let report = DiskReport { disk: id, path: path.clone(), state, ..DiskReport::default() };
     {
         let mut closed = server.closed.lock();
         closed.push(report);
@@ -236,12 +229,9 @@ async fn close(server: Arc<Server>, mirrors: Arc<Mutex<MirrorSet<RealDisk>>>, di
     }
     // The last owner is closing the files at this moment.
     tokio::time::sleep(CLOSE_POLL).await;
-    server
-        .closed
-        .lock()
-        .iter_mut()
-        .filter(|it| it.disk == id)
-        .for_each(|it| it.state = Some(DiskState::Drained));
+    for report in server.closed.lock().iter_mut().filter(|report| report.disk == id) {
+        report.state = Some(DiskState::Drained);
+    }
     log::info!("disk {path} is drained and closed");
 }
 

@@ -26,6 +26,7 @@ pub(crate) use waits::{SlowReads, Waits};
 use self::capacity::{LinkCapacity, Queueing, ReadCapacity, UNTIL_LEARNED};
 use self::link::NetworkLink;
 use self::sockets::Activity;
+use crate::clock;
 
 /// Requests in flight at which the server counts as saturated. More would only wait for one another.
 const QUEUE_FULL: u64 = 64;
@@ -46,7 +47,7 @@ const PROBES_MAX: usize = 64;
 const PERIOD_MIN_US: u64 = 200_000;
 
 /// Load counters, updated as requests start and finish.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LoadMeter {
     in_flight: AtomicU64,
     disks: AtomicU64,
@@ -79,16 +80,8 @@ struct Totals {
     copied: Count,
 }
 
-/// Bytes received, sent, and sent for backfills.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Moved {
-    pub(crate) bytes_in: u64,
-    pub(crate) bytes_out: u64,
-    pub(crate) copied: u64,
-}
-
 /// State that carries over between samples, and across reconnections to the master.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Samples {
     last: At,
     link: LinkCapacity,
@@ -107,6 +100,12 @@ pub(crate) struct At {
     pub(crate) worker_busy: Micros,
 }
 
+impl At {
+    pub(crate) fn measure(now: Micros) -> At {
+        At { now, cpu: clock::cpu(), worker_busy: clock::worker_busy() }
+    }
+}
+
 /// External inputs for the period since the last sample.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Environment {
@@ -119,28 +118,10 @@ impl LoadMeter {
     /// Creates a meter that starts at `at`. Without a configured capacity, it learns one.
     #[must_use]
     pub(crate) fn new(capacity_bytes_per_s: Option<u64>, at: At) -> LoadMeter {
-        LoadMeter {
-            in_flight: AtomicU64::new(0),
-            disks: AtomicU64::new(0),
-            requests: AtomicU64::new(0),
-            bytes_in: AtomicU64::new(0),
-            sent: Arc::default(),
-            times: [const { AtomicU64::new(0) }; BUCKETS],
-            ops: OpTimes::default(),
-            totals: Totals::default(),
-            link: NetworkLink::default(),
-            reads: AtomicU64::new(0),
-            read_bytes: AtomicU64::new(0),
-            contended: AtomicBool::new(false),
-            utilisation: AtomicU16::new(0),
-            capacity: AtomicU64::new(capacity_bytes_per_s.unwrap_or(0)),
-            samples: Mutex::new(Samples {
-                last: at,
-                link: LinkCapacity::new(capacity_bytes_per_s),
-                reads: ReadCapacity::default(),
-                probes_us: Vec::new(),
-            }),
-        }
+        let samples =
+            Samples { last: at, link: LinkCapacity::new(capacity_bytes_per_s), ..Samples::default() };
+        let capacity = AtomicU64::new(capacity_bytes_per_s.unwrap_or(0));
+        LoadMeter { capacity, samples: Mutex::new(samples), ..LoadMeter::default() }
     }
 
     /// Sets the interface's speed as the first estimate of the link's capacity.
@@ -202,15 +183,13 @@ impl LoadMeter {
         &self.ops
     }
 
-    pub(crate) fn moved(&self) -> Moved {
+    /// Returns the bytes received, sent, and sent for backfills.
+    pub(crate) fn moved(&self) -> (u64, u64, u64) {
         // A concurrent sample moves bytes from these counters to the totals. They are read first, so that no byte
         // counts twice.
         let waiting = (self.bytes_in.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed));
-        Moved {
-            bytes_in: self.totals.bytes_in.get() + waiting.0,
-            bytes_out: self.totals.bytes_out.get() + waiting.1,
-            copied: self.totals.copied.get(),
-        }
+        let Totals { bytes_in, bytes_out, copied } = &self.totals;
+        (bytes_in.get() + waiting.0, bytes_out.get() + waiting.1, copied.get())
     }
 
     /// Returns the number of requests in flight.
@@ -287,6 +266,7 @@ impl LoadMeter {
         let read_cost = cost(take(&self.reads), take(&self.read_bytes));
         let other_cost = cost(requests, bytes_in + bytes_out).saturating_sub(read_cost);
         let counts: Vec<u64> = self.times.iter().map(take).collect();
+        let saturation = if congested { 1000 } else { machine };
         ServerLoad {
             utilisation_permille: utilisation,
             queue: u16::try_from(queue).unwrap_or(u16::MAX),
@@ -301,11 +281,7 @@ impl LoadMeter {
             capacity_assumed: capacity.is_none(),
             utilisation_unknown: (link.is_none() || congested) && utilisation < FULL_PERMILLE,
             congested,
-            read_capacity_milli: samples.reads.observe(
-                read_cost,
-                other_cost,
-                if congested { 1000 } else { machine },
-            ),
+            read_capacity_milli: samples.reads.observe(read_cost, other_cost, saturation),
         }
     }
 }

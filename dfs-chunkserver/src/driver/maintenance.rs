@@ -37,9 +37,7 @@ pub(crate) async fn run(server: Arc<Server>, disk: Arc<DiskHandle>) {
         match result.await {
             Ok(Ok(has_more)) => {
                 logged = None;
-                if has_more {
-                    pause = BUSY_PAUSE;
-                }
+                pause = if has_more { BUSY_PAUSE } else { IDLE_PAUSE };
             }
             Ok(Err(error)) => {
                 let error = error.to_string();

@@ -80,9 +80,8 @@ impl Peers {
     /// Creates an empty table.
     #[must_use]
     pub(crate) fn new(hello: Hello, handler: Arc<dyn Handler>, os_boot: OsBootId) -> Peers {
-        let pool = Pool::new(hello, handler, DIAL_LIMIT);
         Peers {
-            pool,
+            pool: Pool::new(hello, handler, DIAL_LIMIT),
             os_boot,
             addrs: watch::Sender::default(),
             digest: Mutex::default(),
@@ -299,12 +298,9 @@ impl Peers {
     /// Sends a commit notice, if a connection exists. A member that misses it gets the commit with the next write.
     pub(crate) fn committed(&self, to: Member, message: Committed) {
         let Some(conn) = self.live(to.server) else { return };
-        match Outgoing::request(&message) {
-            Ok(out) => {
-                if let Err(error) = conn.notify(out) {
-                    log::debug!("cannot send a commit notice to {}: {error}", to.server);
-                }
-            }
+        match Outgoing::request(&message).map(|out| conn.notify(out)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => log::debug!("cannot send a commit notice to {}: {error}", to.server),
             Err(error) => log::error!("{error}"),
         }
     }

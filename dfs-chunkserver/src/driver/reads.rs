@@ -58,9 +58,10 @@ impl Server {
             return reply.fail(Status::Overloaded, "the link is busy with writes; try another replica");
         }
         self.load.begin(0);
+        let header = frame.header;
         self.serve_read(ReadCall {
             reply,
-            header: frame.header,
+            header,
             request,
             began,
             tries: 0,
@@ -112,8 +113,7 @@ impl Server {
 
     /// Starts or restarts a read.
     pub(crate) fn serve_read(self: &Arc<Self>, read: ReadCall) {
-        let start = self.with_core(|core| core.begin_read(clock::now(), &read.request));
-        match start {
+        match self.with_core(|core| core.begin_read(clock::now(), &read.request)) {
             ReadStart::Refused(status) => self.end_read_with(read, status),
             ReadStart::Nothing(stamp) => self.send_read(read, stamp, None),
             ReadStart::Wait => {
@@ -202,7 +202,7 @@ impl Server {
     }
 
     fn send_now(&self, read: ReadCall, stamp: Stamp, (meta, data): (Vec<u8>, Bytes)) {
-        self.load.end(read.header.op, Micros(clock::now().0.saturating_sub(read.began.0)), true);
+        self.load.end(read.header.op, clock::since(read.began), true);
         let words = stamp.to_words(read.request.capability.chunk);
         let load = Load { queue: read.readers, ..self.load.header() };
         let mut out = Outgoing::reply_to(&read.header).with_words(words).with_load(load);
@@ -213,7 +213,7 @@ impl Server {
     }
 
     fn end_read_with(&self, read: ReadCall, status: Status) {
-        self.load.end(read.header.op, Micros(clock::now().0.saturating_sub(read.began.0)), false);
+        self.load.end(read.header.op, clock::since(read.began), false);
         read.reply.send(Outgoing::error(&read.header, status, "").with_load(self.load.header()));
     }
 

@@ -11,14 +11,11 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{
-    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, durable_since,
-    entries_to_bytes, flag_durable, is_durable, written_words,
+    Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, durable_since, entries_to_bytes,
+    flag_durable, is_durable, written_words,
 };
 use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder, Role};
-use dfs_proto::control::{
-    AddLearner, Applied, Apply, BuildChunk, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look,
-    PROBES_MAX, PeerProbes, ProbePeers, Reconcile, ReportReplicas, StartScrub, Withdraw, Zero,
-};
+use dfs_proto::control::{Applied, Deleted, PROBES_MAX, PeerProbes, ProbePeers};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Load, Words};
 use dfs_proto::ids::PrincipalId;
@@ -63,26 +60,11 @@ impl Handler for Public {
             Op::Forward => self.forward(frame, reply),
             Op::ForwardSync => {
                 let digest = frame.header.words.word0 == WITH_DIGEST;
-                self.message::<ForwardSync>(&frame, reply, |call, body| Input::ForwardSync {
-                    call,
-                    chunks: body.chunks,
-                    digest,
-                });
+                let request = Message { server: &self.0, frame: &frame, reply };
+                request.take(|call, ForwardSync { chunks }| Input::ForwardSync { call, chunks, digest });
             }
-            Op::Committed => match frame.decode::<Committed>() {
-                Ok(body) => {
-                    self.0.input(Input::Committed(body.chunks));
-                    reply.send(Outgoing::reply(&frame.header, &Done {}));
-                }
-                Err(error) => reply.fail(Status::Malformed, &error.to_string()),
-            },
-            Op::AskMend => match frame.decode::<AskMend>() {
-                Ok(request) => {
-                    self.0.input(Input::RequestRepair(request));
-                    reply.send(Outgoing::reply(&frame.header, &Done {}));
-                }
-                Err(error) => reply.fail(Status::Malformed, &error.to_string()),
-            },
+            Op::Committed => self.notice(&frame, reply, |Committed { chunks }| Input::Committed(chunks)),
+            Op::AskMend => self.notice(&frame, reply, Input::RequestRepair),
             _ => reply.fail(
                 Status::WrongRole,
                 "this is not a master, but a chunk server; check the address and port",
@@ -134,10 +116,7 @@ impl Public {
         };
         let (server, header) = (Arc::clone(&self.0), frame.header);
         self.0.runtime.spawn(trace::carry(async move {
-            let read = match server.peers() {
-                Some(peers) => peers.read(copy.from.server, relay::read_of(&copy, caller)).await,
-                None => None,
-            };
+            let read = server.peers().read(copy.from.server, relay::read_of(&copy, caller)).await;
             let Some((mut meta, payload)) = read.and_then(|read| relay::write_of(&copy, &read)) else {
                 return reply.fail(Status::NoSource, "");
             };
@@ -158,8 +137,7 @@ impl Public {
         };
         let (server, header) = (Arc::clone(&self.0), frame.header);
         self.0.runtime.spawn(async move {
-            let Some(peers) = server.peers() else { return reply.fail(Status::NotServing, "still starting") };
-            let results = peers.probe(&servers).await;
+            let results = server.peers().probe(&servers).await;
             reply.send(Outgoing::reply(&header, &PeerProbes { results }));
         });
     }
@@ -175,90 +153,60 @@ impl Public {
         }
     }
 
-    fn message<R: Request>(
-        &self,
-        frame: &Frame,
-        reply: Responder,
-        input: impl FnOnce(CallToken, R) -> Input,
-    ) {
-        take_message(&self.0, frame, reply, input);
+    /// Passes a message to the core that does not await its reply.
+    fn notice<R: Request>(&self, frame: &Frame, reply: Responder, input: impl FnOnce(R) -> Input) {
+        match frame.decode() {
+            Ok(body) => {
+                self.0.input(input(body));
+                reply.send(Outgoing::reply(&frame.header, &Done {}));
+            }
+            Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+        }
     }
 }
 
 impl Handler for FromMaster {
     fn handle(&self, _conn: &Conn, frame: Frame, reply: Responder) {
-        let server = &self.0;
+        let command = Message { server: &self.0, frame: &frame, reply };
         match frame.header.op {
-            Op::Apply => {
-                take_message::<Apply>(server, &frame, reply, |call, body| Input::Apply { call, body })
-            }
-            Op::Fence => {
-                take_message::<Fence>(server, &frame, reply, |call, body| Input::Fence { call, body })
-            }
-            Op::Reconcile => {
-                take_message::<Reconcile>(server, &frame, reply, |call, body| Input::Reconcile {
-                    call,
-                    body,
-                });
-            }
-            Op::AddLearner => {
-                take_message::<AddLearner>(server, &frame, reply, |call, body| Input::AddLearner {
-                    call,
-                    body,
-                });
-            }
-            Op::Zero => take_message::<Zero>(server, &frame, reply, |call, body| Input::Zero { call, body }),
-            Op::Delete => {
-                take_message::<Delete>(server, &frame, reply, |call, body| Input::Delete { call, body })
-            }
-            Op::Close => {
-                take_message::<Close>(server, &frame, reply, |call, body| Input::Close { call, body })
-            }
-            Op::CloneChunk => {
-                take_message::<CloneChunk>(server, &frame, reply, |call, body| Input::CloneChunk {
-                    call,
-                    body,
-                });
-            }
-            Op::BuildChunk => take_message::<BuildChunk>(server, &frame, reply, |call, body| {
-                Input::BuildChunk { call, body: Box::new(body) }
-            }),
-            Op::Withdraw => {
-                take_message::<Withdraw>(server, &frame, reply, |call, body| Input::Withdraw { call, body })
-            }
-            Op::StartScrub => take_message::<StartScrub>(server, &frame, reply, |call, body| {
-                Input::StartScrub { call, body }
-            }),
-            Op::ReportReplicas => take_message::<ReportReplicas>(server, &frame, reply, |call, body| {
-                Input::ReportReplicas { call, body }
-            }),
-            Op::Look => take_message::<Look>(server, &frame, reply, |call, body| Input::Look { call, body }),
-            Op::Examine => {
-                take_message::<Examine>(server, &frame, reply, |call, body| Input::Examine { call, body })
-            }
-            Op::HashReplicas => {
-                take_message(server, &frame, reply, |call, body| Input::HashReplicas { call, body })
-            }
-            Op::ReplicaBlocks => {
-                take_message(server, &frame, reply, |call, body| Input::ReplicaBlocks { call, body })
-            }
-            _ => reply.fail(Status::UnknownOp, "unsupported command from the master"),
+            Op::Apply => command.take(|call, body| Input::Apply { call, body }),
+            Op::Fence => command.take(|call, body| Input::Fence { call, body }),
+            Op::Reconcile => command.take(|call, body| Input::Reconcile { call, body }),
+            Op::AddLearner => command.take(|call, body| Input::AddLearner { call, body }),
+            Op::Zero => command.take(|call, body| Input::Zero { call, body }),
+            Op::Delete => command.take(|call, body| Input::Delete { call, body }),
+            Op::Close => command.take(|call, body| Input::Close { call, body }),
+            Op::CloneChunk => command.take(|call, body| Input::CloneChunk { call, body }),
+            Op::BuildChunk => command.take(|call, body| Input::BuildChunk { call, body: Box::new(body) }),
+            Op::Withdraw => command.take(|call, body| Input::Withdraw { call, body }),
+            Op::StartScrub => command.take(|call, body| Input::StartScrub { call, body }),
+            Op::ReportReplicas => command.take(|call, body| Input::ReportReplicas { call, body }),
+            Op::Look => command.take(|call, body| Input::Look { call, body }),
+            Op::Examine => command.take(|call, body| Input::Examine { call, body }),
+            Op::HashReplicas => command.take(|call, body| Input::HashReplicas { call, body }),
+            Op::ReplicaBlocks => command.take(|call, body| Input::ReplicaBlocks { call, body }),
+            _ => command.reply.fail(Status::UnknownOp, "unsupported command from the master"),
         }
     }
 }
 
-fn take_message<R: Request>(
-    server: &Arc<Server>,
-    frame: &Frame,
+/// A request whose frame holds nothing but an encoded body.
+struct Message<'a> {
+    server: &'a Arc<Server>,
+    frame: &'a Frame,
     reply: Responder,
-    input: impl FnOnce(CallToken, R) -> Input,
-) {
-    match frame.decode::<R>() {
-        Ok(body) => {
-            server.load.begin(frame.meta.len());
-            server.request(reply, frame.header, |call| input(call, body));
+}
+
+impl Message<'_> {
+    /// Decodes the body, and passes it to the core.
+    fn take<R: Request>(self, input: impl FnOnce(CallToken, R) -> Input) {
+        match self.frame.decode() {
+            Ok(body) => {
+                self.server.load.begin(self.frame.meta.len());
+                self.server.request(self.reply, self.frame.header, |call| input(call, body));
+            }
+            Err(error) => self.reply.fail(Status::Malformed, &error.to_string()),
         }
-        Err(error) => reply.fail(Status::Malformed, &error.to_string()),
     }
 }
 
@@ -306,10 +254,6 @@ pub(crate) fn send_reply(call: PendingCall, reply: &Reply, load: Load) {
 
 /// Encodes a digest in the first two words, low half first.
 fn digest_words(digest: u128) -> Words {
-    let low = digest & u128::from(u64::MAX);
-    Words {
-        word0: u64::try_from(low).unwrap_or(0),
-        word1: u64::try_from(digest >> 64).unwrap_or(0),
-        ..Words::default()
-    }
+    let half = |shift: u32| u64::try_from((digest >> shift) & u128::from(u64::MAX)).unwrap_or(0);
+    Words { word0: half(0), word1: half(64), ..Words::default() }
 }

@@ -127,8 +127,8 @@ impl Server {
         drop(self.peers.set(peers));
     }
 
-    pub(crate) fn peers(&self) -> Option<&Peers> {
-        self.peers.get()
+    pub(crate) fn peers(&self) -> &Peers {
+        self.peers.get().expect("the peers are set before any task starts")
     }
 
     /// Runs a closure under the core's lock.
@@ -195,36 +195,18 @@ impl Server {
                         self.load.write_queued(clock::now);
                     }
                     let server = Arc::clone(self);
-                    let call = async move {
-                        match server.peers() {
-                            Some(peers) => peers.forward(to, meta, payload, durable).await,
-                            None => PeerReply::Unresponsive,
-                        }
-                    };
+                    let call = async move { server.peers().forward(to, meta, payload, durable).await };
                     inputs.extend(self.call_peer(token, Box::pin(call)));
                 }
                 Effect::ForwardSync { to, token, chunks, digest } => {
                     let server = Arc::clone(self);
-                    let call = async move {
-                        match server.peers() {
-                            Some(peers) => peers.sync(to, chunks, digest).await,
-                            None => PeerReply::Unresponsive,
-                        }
-                    };
+                    let call = async move { server.peers().sync(to, chunks, digest).await };
                     inputs.extend(self.call_peer(token, Box::pin(call)));
                 }
-                Effect::Committed { to, chunks } => {
-                    if let Some(peers) = self.peers() {
-                        peers.committed(to, Committed { chunks });
-                    }
-                }
+                Effect::Committed { to, chunks } => self.peers().committed(to, Committed { chunks }),
                 Effect::RequestRepair { to, request } => {
                     let server = Arc::clone(self);
-                    self.runtime.spawn(async move {
-                        if let Some(peers) = server.peers() {
-                            peers.request_repair(to, request).await;
-                        }
-                    });
+                    self.runtime.spawn(async move { server.peers().request_repair(to, request).await });
                 }
                 Effect::Reply { call: _, reply } => match pending.next() {
                     Some(Pending::Call(call)) => self.reply(call, &reply),
@@ -273,23 +255,19 @@ impl Server {
         let Some(disk) = self.disk(at) else {
             return Some(Input::Disk { token, done: DiskDone::Failed(DiskFault::Missing) });
         };
-        let then = {
-            let (server, handle) = (Arc::clone(self), Arc::clone(&disk));
-            move |done| {
-                // The core must learn this before the result of the operation that caused it.
-                if handle.turned_read_only() {
-                    server.input(Input::DiskReadOnly { disk: at });
-                }
-                server.input(Input::Disk { token, done });
-            }
+        let op = match disk.try_inline(op, is_background) {
+            Inline::Done(done) => return Some(Input::Disk { token, done }),
+            Inline::NotNow(op) => op,
         };
-        match disk.try_inline(op, is_background) {
-            Inline::Done(done) => Some(Input::Disk { token, done }),
-            Inline::NotNow(op) => {
-                disk.submit(op, is_background, then);
-                None
+        let (server, handle) = (Arc::clone(self), Arc::clone(&disk));
+        disk.submit(op, is_background, move |done| {
+            // The core must learn this before the result of the operation that caused it.
+            if handle.turned_read_only() {
+                server.input(Input::DiskReadOnly { disk: at });
             }
-        }
+            server.input(Input::Disk { token, done });
+        });
+        None
     }
 
     /// Sends a request from this thread at once. A task only waits for the reply.
@@ -298,22 +276,19 @@ impl Server {
         token: PeerToken,
         mut call: Pin<Box<dyn Future<Output = PeerReply> + Send>>,
     ) -> Option<Input> {
-        match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(reply) => Some(Input::Peer { token, reply }),
-            Poll::Pending => {
-                let server = Arc::clone(self);
-                self.runtime.spawn(trace::carry(async move {
-                    let reply = call.await;
-                    server.input(Input::Peer { token, reply });
-                }));
-                None
-            }
+        if let Poll::Ready(reply) = call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return Some(Input::Peer { token, reply });
         }
+        let server = Arc::clone(self);
+        self.runtime.spawn(trace::carry(async move {
+            let reply = call.await;
+            server.input(Input::Peer { token, reply });
+        }));
+        None
     }
 
     fn reply(&self, call: PendingCall, reply: &Reply) {
-        let took = Micros(clock::now().0.saturating_sub(call.began.0));
-        self.load.end(call.header.op, took, !matches!(reply, Reply::Failed(_)));
+        self.load.end(call.header.op, clock::since(call.began), !matches!(reply, Reply::Failed(_)));
         if let Reply::RepairData { data, priority_sources, .. } = reply {
             self.load.backfill_queued(clock::now(), data.len(), *priority_sources);
         }

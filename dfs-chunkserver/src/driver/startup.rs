@@ -20,7 +20,7 @@ use dfs_proto::conn::{
     CallError, Conn, ConnError, DialError, Endpoint, Hello, Keyring, LeaderDial, Listener, Masters, PeerAddr,
     Role, port,
 };
-use dfs_proto::control::{DiskReport, DiskState, Register, Registered};
+use dfs_proto::control::{DiskReport, DiskState, Register};
 use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
 use dfs_proto::status::Status;
 
@@ -210,16 +210,13 @@ pub(crate) async fn open_disks(
     let boot = BootId(u64::try_from(random()? & u128::from(u64::MAX)).unwrap_or(1));
     let fleet = disks.load(cluster, os_boot, startup)?;
     let known = fleet.loaded.first().map(|(_, store, _)| *store.label());
-    let server = match known {
-        Some(label) => label.server,
-        None => ServerId(random()?),
-    };
+    let server = known.map_or_else(|| random().map(ServerId), |label| Ok(label.server))?;
     let ids = Ids { server, boot, os_boot };
     let generation = match known {
         Some(label) => label.generation,
         None => loop {
-            match join(config, &conn, ids, addr).await {
-                Ok(registered) => break registered.generation,
+            match conn.call(&first_registration(config, ids, addr), REGISTER_LIMIT).await {
+                Ok(registered) => break registered.body.generation,
                 // The leader changed. The server's id makes the registration safe to repeat.
                 Err(CallError::Closed | CallError::Deadline | CallError::Status(Status::NotLeader, _)) => {
                     conn.close();
@@ -306,10 +303,8 @@ impl Search<'_> {
                     error @ ConnError::Handshake { status: Status::WrongVersion, .. },
                 )) if !logged => {
                     log::warn!("{error}; waiting until the master and this server run compatible versions");
-                    startup.stage(&format!(
-                        "the master at {} runs an incompatible version: {error}",
-                        config.master
-                    ));
+                    let master = &config.master;
+                    startup.stage(&format!("the master at {master} runs an incompatible version: {error}"));
                     logged = true;
                 }
                 Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
@@ -331,9 +326,9 @@ impl Search<'_> {
     }
 }
 
-/// Registers a server that has no labelled disk yet, to learn its cluster and generation.
-async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result<Registered, CallError> {
-    let register = Register {
+/// Returns the registration of a server that has no labelled disk yet, and so must learn its cluster and generation.
+pub(crate) fn first_registration(config: &Config, ids: Ids, addr: &PeerAddr) -> Register {
+    Register {
         cluster: None,
         generation: Generation(0),
         server: ids.server,
@@ -352,8 +347,7 @@ async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result
         max_meta_index: LogIndex(0),
         max_chunk: None,
         previous: Default::default(),
-    };
-    Ok(conn.call(&register, REGISTER_LIMIT).await?.body)
+    }
 }
 
 /// Returns the address that clients and peers dial.

@@ -5,17 +5,17 @@ use dfs_disk::Disk;
 use dfs_proto::checksum::{HOLE, block_crcs};
 use dfs_proto::chunk::Range;
 use dfs_proto::coding::{self, Code, matches_entries};
-use dfs_proto::ids::{ChunkId, Seq};
+use dfs_proto::ids::ChunkId;
 use dfs_proto::planted;
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{Combine, Output, Piece};
-use crate::store::{Store, StoreError, Write};
+use crate::store::{Result, Store, StoreError, Write};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
 
 /// Returns the table entries of the wanted pieces. `Invalid` means that some data does not match its checksum.
-pub(super) fn combine<D: Disk>(store: &Store<D>, step: &Combine) -> Result<Vec<u32>, StoreError> {
+pub(super) fn combine<D: Disk>(store: &Store<D>, step: &Combine) -> Result<Vec<u32>> {
     let wanted = wanted_pieces(step).ok_or(StoreError::Invalid)?;
     match (step.to, step.output) {
         (None, _) if matches_parity(step, &wanted) => {}
@@ -27,13 +27,8 @@ pub(super) fn combine<D: Disk>(store: &Store<D>, step: &Combine) -> Result<Vec<u
                 if skip < stop {
                     let has_data: Vec<bool> =
                         entries[skip..stop].iter().map(|entry| *entry != HOLE).collect();
-                    write(
-                        store,
-                        to,
-                        piece.first.saturating_sub(first),
-                        &data.slice(skip * BLOCK..stop * BLOCK),
-                        &has_data,
-                    )?;
+                    let data = data.slice(skip * BLOCK..stop * BLOCK);
+                    write(store, to, piece.first.saturating_sub(first), &data, &has_data)?;
                 }
             }
         }
@@ -90,18 +85,12 @@ fn wanted_pieces(step: &Combine) -> Option<Vec<(&[u32], Bytes)>> {
 }
 
 /// Writes blocks from block `at` on, and leaves holes for those of zeros.
-fn write_sparse<D: Disk>(store: &Store<D>, to: ChunkId, at: u32, data: &Bytes) -> Result<(), StoreError> {
+pub(super) fn write_sparse<D: Disk>(store: &Store<D>, to: ChunkId, at: u32, data: &Bytes) -> Result<()> {
     let has_data: Vec<bool> = data.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect();
     write(store, to, at, data, &has_data)
 }
 
-fn write<D: Disk>(
-    store: &Store<D>,
-    to: ChunkId,
-    at: u32,
-    data: &Bytes,
-    has_data: &[bool],
-) -> Result<(), StoreError> {
+fn write<D: Disk>(store: &Store<D>, to: ChunkId, at: u32, data: &Bytes, has_data: &[bool]) -> Result<()> {
     let mut done = 0;
     for run in has_data.chunk_by(|left, right| left == right) {
         let bytes = data.slice(done..done + run.len() * BLOCK);
@@ -114,17 +103,4 @@ fn write<D: Disk>(
         done += bytes.len();
     }
     Ok(())
-}
-
-pub(super) fn finish<D: Disk>(
-    store: &Store<D>,
-    chunk: ChunkId,
-    seq: Seq,
-    table: Option<&(u32, Bytes)>,
-    expected: Option<u128>,
-) -> Result<u128, StoreError> {
-    if let Some((at, table)) = table {
-        write_sparse(store, chunk, *at, table)?;
-    }
-    store.finish_build(chunk, seq, expected)
 }

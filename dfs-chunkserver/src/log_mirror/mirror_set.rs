@@ -18,7 +18,7 @@ use dfs_proto::control::{CopyFile, CopyName, LogBytes, LogListing, MirrorGap, Re
 use dfs_proto::ids::{ClusterId, Generation, NodeId};
 use dfs_proto::listing::CopyAbout;
 
-use super::plan::{Fetch, Step};
+use super::plan::{Fetch, Plan, Step};
 use super::slot::{Slot, SlotError, clear, read_about};
 use super::{DIR, source_of};
 use crate::store::reserve_of;
@@ -152,15 +152,12 @@ impl<D: Disk> MirrorSet<D> {
                 self.begin(listing, None)?
             }
         };
-        let plan = self.slots[at].contents().plan(listing);
-        let (has_log, step) = match plan.step {
-            Step::Differs(why) => {
-                let at = self.set_aside(at, &why, listing)?;
-                let plan = self.slots[at].contents().plan(listing);
-                (plan.has_log, plan.step)
-            }
-            step @ (Step::Fetch(_) | Step::UpToDate) => (plan.has_log, step),
-        };
+        let mut plan = self.slots[at].contents().plan(listing);
+        if let Step::Differs(why) = &plan.step {
+            let at = self.set_aside(at, why, listing)?;
+            plan = self.slots[at].contents().plan(listing);
+        }
+        let Plan { has_log, step } = plan;
         let at = self.current.unwrap_or(at);
         if has_log {
             self.slots[at].cover(listing.durable);
@@ -171,9 +168,8 @@ impl<D: Disk> MirrorSet<D> {
                     self.prune(at, listing)?;
                 }
                 let at = self.with_space(at, &fetch, listing)?;
-                let fetch = match self.slots[at].contents().plan(listing).step {
-                    Step::Fetch(fetch) => fetch,
-                    Step::UpToDate | Step::Differs(_) => return Ok((has_log, Next::UpToDate)),
+                let Step::Fetch(fetch) = self.slots[at].contents().plan(listing).step else {
+                    return Ok((has_log, Next::UpToDate));
                 };
                 let slot = &self.slots[at];
                 let before = slot.before(&fetch).map_err(|source| io_error(slot, source))?;
@@ -368,12 +364,10 @@ impl<D: Disk> MirrorSet<D> {
         if free_space(&self.disks[&slot.disk_index]).is_some_and(|free_space| free_space >= need) {
             return Ok(at);
         }
-        let (disk_index, full) = (slot.disk_index, MirrorError::Full(need));
-        match self.begin(listing, Some(disk_index)) {
-            Ok(at) => Ok(at),
-            Err(MirrorError::Full(_) | MirrorError::NoDisk) => Err(full),
-            Err(error) => Err(error),
-        }
+        self.begin(listing, Some(slot.disk_index)).map_err(|error| match error {
+            MirrorError::Full(_) | MirrorError::NoDisk => MirrorError::Full(need),
+            other => other,
+        })
     }
 
     /// Marks the mirror as able to replace the master's directory, and removes the files that the master no longer has.

@@ -112,6 +112,11 @@ pub(super) struct Slot<D: Disk> {
 }
 
 impl<D: Disk> Slot<D> {
+    fn new(disk: &D, disk_index: usize, dir: &str, about: CopyAbout, source: Option<NodeId>) -> Slot<D> {
+        let (disk, dir, contents) = (disk.clone(), dir.to_owned(), Contents::default());
+        Slot { disk, disk_index, dir, about, source, damaged: false, contents, arriving: None }
+    }
+
     /// Opens the mirror in `dir`, if there is one.
     pub(super) fn open(disk: &D, disk_index: usize, dir: &str) -> io::Result<Option<Slot<D>>> {
         let Some(about) = read_about(disk, dir)? else { return Ok(None) };
@@ -127,18 +132,7 @@ impl<D: Disk> Slot<D> {
             }
         }
         contents.covered = contents.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
-        let source = read_source(disk, dir);
-        let slot = Slot {
-            disk: disk.clone(),
-            disk_index,
-            dir: dir.to_owned(),
-            about,
-            source,
-            damaged: false,
-            contents,
-            arriving: None,
-        };
-        Ok(Some(slot))
+        Ok(Some(Slot { contents, ..Slot::new(disk, disk_index, dir, about, read_source(disk, dir)) }))
     }
 
     /// Starts a new mirror in `dir`, and deletes any previous one there.
@@ -164,17 +158,7 @@ impl<D: Disk> Slot<D> {
         replace_file(disk, &format!("{dir}/{ABOUT}"), &render(&about)?)?;
         // An empty mirror has no tail that a power cut could have damaged.
         let contents = Contents { compared: true, ..Contents::default() };
-        let source = Some(master);
-        Ok(Slot {
-            disk: disk.clone(),
-            disk_index,
-            dir: dir.to_owned(),
-            about,
-            source,
-            damaged: false,
-            contents,
-            arriving: None,
-        })
+        Ok(Slot { contents, ..Slot::new(disk, disk_index, dir, about, Some(master)) })
     }
 
     pub(super) fn contents(&self) -> &Contents {

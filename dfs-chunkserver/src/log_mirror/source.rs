@@ -123,11 +123,10 @@ impl<H: MirrorHost> Sources<H> {
         members: &[MasterAddr],
         (leader, led): (&H::Conn, &LogListing),
     ) -> Result<(H::Conn, LogListing), CallError> {
-        if self.follower.as_ref().is_some_and(|(connected, _)| *connected != id) {
+        if self.follower.as_ref().is_some_and(|(connected, _)| *connected != id) || id == source_of(led) {
             self.disconnect();
         }
         if id == source_of(led) {
-            self.disconnect();
             return Ok((leader.clone(), led.clone()));
         }
         let conn = match &self.follower {

@@ -200,10 +200,9 @@ impl<D: Disk, H: MirrorHost> Task<D, H> {
         if !reply.body.same || !is_intact {
             return Err(MirrorError::Transit.into());
         }
-        if self
-            .on_disk(listing, move |mirrors, listing| mirrors.verify(&piece, &reply.payload, listing))
-            .await?
-        {
+        let verified =
+            self.on_disk(listing, move |mirrors, listing| mirrors.verify(&piece, &reply.payload, listing));
+        if verified.await? {
             self.status.trouble("the mirror was corrupt on disk and is being rebuilt");
             self.pass.restart(now);
         } else {
@@ -245,11 +244,7 @@ impl<D: Disk, H: MirrorHost> Task<D, H> {
                 self.status.trouble(&error.to_string());
                 let failed = match error {
                     MirrorError::Io { disk_index, source, .. } if !is_transient(source) => Some(*disk_index),
-                    MirrorError::Io { .. }
-                    | MirrorError::Full(_)
-                    | MirrorError::NoDisk
-                    | MirrorError::ReadBack { .. }
-                    | MirrorError::Transit => None,
+                    _ => None,
                 };
                 let mirrors = Arc::clone(&self.mirrors);
                 let reopened = self.host.blocking(move || match failed {

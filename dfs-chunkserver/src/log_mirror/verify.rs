@@ -6,15 +6,12 @@
 //!
 //! The position is not persisted. A mirror is small compared with the chunks, so a pass takes at most a day.
 
-use std::io;
-
 use dfs_disk::Disk;
 use dfs_proto::control::{LOG_READ_MAX, LogFile, LogListing, ReadLog};
 use dfs_proto::units::Micros;
 
 use super::mirror_set::{MirrorError, MirrorSet};
 use super::plan::Contents;
-use super::slot::Slot;
 
 /// The longest duration of a verification pass.
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -102,7 +99,7 @@ impl<D: Disk> MirrorSet<D> {
         listing: &LogListing,
     ) -> Result<bool, MirrorError> {
         let Some(slot) = self.current_slot() else { return Ok(false) };
-        let why = match read_piece(slot, piece) {
+        let why = match slot.read_past_cache(piece.file, piece.offset, piece.len.into()) {
             Ok(ours) if ours == theirs => return Ok(false),
             Ok(_) => {
                 format!("{:?} is corrupt in the {} bytes at offset {}", piece.file, piece.len, piece.offset)
@@ -113,8 +110,4 @@ impl<D: Disk> MirrorSet<D> {
         self.replace_damaged(&why, listing)?;
         Ok(true)
     }
-}
-
-fn read_piece<D: Disk>(slot: &Slot<D>, piece: &ReadLog) -> io::Result<Vec<u8>> {
-    slot.read_past_cache(piece.file, piece.offset, u64::from(piece.len))
 }

@@ -9,13 +9,13 @@ use dfs_proto::ids::ChunkId;
 
 use super::Store;
 use super::chunk::{Holes, State};
-use super::error::{Damage, StoreError};
+use super::error::{Damage, Result, StoreError};
 use super::evidence::BadPart;
 use super::finalized::may_be_torn;
 use super::header::{Header, HeaderChange};
 use super::layout::{BLOCK, data_at};
 use super::packed::Cause;
-use super::read::{ReadMode, matches, read_unverified};
+use super::read::{matches, read_blocking};
 use super::repair::evidence_of;
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
@@ -30,30 +30,24 @@ pub enum Durability {
 
 impl<D: Disk> Store<D> {
     /// Writes the header, if the chunk has a file.
-    pub(super) fn header_to_file(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+    pub(super) fn header_to_file(&self, state: &mut State<D::File>) -> Result<()> {
         if state.packed.is_some() {
             return self.commit(state, Cause::Update);
         }
-        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
-        match self.write_slot(state, &file) {
-            Ok(()) => Ok(()),
-            Err(err) => Err(self.fail(state, "cannot write a header", err)),
-        }
+        let Some(file) = state.file() else { return Ok(()) };
+        self.write_slot(state, &file).map_err(|err| self.fail(state, "cannot write a header", err))
     }
 
     /// Turns a block into a hole, regardless of its local checksum, because other members have a hole there.
     ///
     /// # Errors
     /// `Io` if the replica has failed permanently.
-    pub fn repair_hole(&self, id: ChunkId, block: u32) -> Result<(), StoreError> {
+    pub fn repair_hole(&self, id: ChunkId, block: u32) -> Result<()> {
         let chunk = self.find(id)?;
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(&chunk, &mut state)?;
+        let mut state = self.lock_open(&chunk)?;
         if state.body.as_ref().is_none_or(|body| body.table.get(block) == HOLE) {
             return Ok(());
         }
-        self.counters.repaired_blocks.add(1);
         state.holes = Holes::Dirty;
         self.set_entry(&mut state, block, HOLE)
     }
@@ -68,14 +62,12 @@ impl<D: Disk> Store<D> {
     /// - `Corrupt` if the block is unreadable (rule B4).
     /// - `NoSpace` if the disk is full. Nothing has changed.
     /// - `Io` if the replica has failed permanently.
-    pub fn resolve_torn(&self, id: ChunkId, block: u32) -> Result<bool, StoreError> {
+    pub fn resolve_torn(&self, id: ChunkId, block: u32) -> Result<bool> {
         let chunk = self.find(id)?;
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(&chunk, &mut state)?;
+        let mut state = self.lock_open(&chunk)?;
         let Some(body) = state.body.as_ref().filter(|_| may_be_torn(&state)) else { return Ok(false) };
         let mut bytes = [0; BLOCK];
-        if !read_unverified(body, block, &mut bytes, ReadMode::MayBlock)? {
+        if !read_blocking(body, block, &mut bytes) {
             return Err(StoreError::Corrupt { chunk: id, block, damage: Damage::Unreadable });
         }
         if matches(body.table.get(block), &bytes).is_ok() {
@@ -93,7 +85,7 @@ impl<D: Disk> Store<D> {
         Ok(true)
     }
 
-    fn set_entry(&self, state: &mut State<D::File>, block: u32, entry: u32) -> Result<(), StoreError> {
+    fn set_entry(&self, state: &mut State<D::File>, block: u32, entry: u32) -> Result<()> {
         let id = state.header.chunk;
         let Some(body) = &mut state.body else { return Ok(()) };
         let (had, before) = (body.table.sectors(), body.table.get(block));
@@ -117,7 +109,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing. The header of a failed replica can still be read.
-    pub fn header(&self, id: ChunkId) -> Result<Header, StoreError> {
+    pub fn header(&self, id: ChunkId) -> Result<Header> {
         Ok(self.find(id)?.read().header.clone())
     }
 
@@ -128,12 +120,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `Older` if the version or the configuration would decrease (I2). Nothing has changed.
-    pub fn set_header(
-        &self,
-        id: ChunkId,
-        change: &HeaderChange,
-        durability: Durability,
-    ) -> Result<Header, StoreError> {
+    pub fn set_header(&self, id: ChunkId, change: &HeaderChange, durability: Durability) -> Result<Header> {
         let chunk = self.find(id)?;
         let header = {
             let mut state = chunk.write();

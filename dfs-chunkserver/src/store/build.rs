@@ -3,10 +3,9 @@
 //! The replica is marked as a learner until its data is durable, so a crash leaves nothing that passes for a complete one.
 
 use dfs_disk::Disk;
-use dfs_proto::ids::{ChunkId, Seq};
+use dfs_proto::ids::{ChunkId, OpenNum, Seq};
 
-use super::chunk::Lifecycle;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::header::HeaderChange;
 use super::{Durability, Store, ToFinalize};
 
@@ -15,7 +14,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the label cannot be written.
-    pub fn allow_fragments(&self) -> Result<(), StoreError> {
+    pub fn allow_fragments(&self) -> Result<()> {
         self.packs.format.raise().map_err(StoreError::full_or_io("cannot write disk.json"))
     }
 
@@ -24,25 +23,22 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `Invalid` if its digest is not `expected`. It then stays a learner, as after any other error.
-    pub fn finish_build(&self, id: ChunkId, seq: Seq, expected: Option<u128>) -> Result<u128, StoreError> {
+    pub fn finish_build(&self, id: ChunkId, seq: Seq, expected: Option<u128>) -> Result<u128> {
         let chunk = self.find(id)?;
-        {
-            let mut state = chunk.write();
-            if state.lifecycle == Lifecycle::Uncreated {
-                self.create_empty_file(&chunk, &mut state)?;
-            }
-        }
+        self.create_if_uncreated(&chunk, &mut chunk.write())?;
         let digest = self.table(id)?.digest.0;
         if expected.is_some_and(|expected| expected != digest) {
             return Err(StoreError::Invalid);
         }
         self.sync(id, seq)?;
-        self.set_header(
-            id,
-            &HeaderChange { learner: Some(false), ..HeaderChange::default() },
-            Durability::Later,
-        )?;
-        let item = ToFinalize { chunk: id, open_num: self.header(id)?.open_num, seq, note: None };
+        let change = HeaderChange { learner: Some(false), ..HeaderChange::default() };
+        self.set_header(id, &change, Durability::Later)?;
+        self.finalize_new(id, self.header(id)?.open_num, seq)
+    }
+
+    /// Finalizes a built or cloned replica, which no other operation knows yet. Returns its digest.
+    pub(crate) fn finalize_new(&self, chunk: ChunkId, open_num: OpenNum, seq: Seq) -> Result<u128> {
+        let item = ToFinalize { chunk, open_num, seq, note: None };
         let finalized = self.finalize_many(&[item]).pop().transpose()?.flatten();
         finalized.map(|contents| contents.digest.0).ok_or(StoreError::Invalid)
     }

@@ -12,12 +12,14 @@ use dfs_proto::units::BLOCK_SIZE;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Store;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::evidence::BadPart;
 use super::file::ChunkFile;
 use super::finalized::{LOST_WRITE, differs, is_altered, read_whole_table};
 use super::header::{self, Header, Slots};
-use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, small};
+use super::layout::{
+    BLOCK, DATA_AT, SECTOR, SECTOR_ENTRIES, SECTORS_MAX, SLOTS, TABLE_AT, chunk_path, small,
+};
 use super::pack::Location;
 use super::repair::evidence_of;
 use super::table::Table;
@@ -114,6 +116,12 @@ pub(super) struct Body<F> {
     pub(super) stream: Stream,
 }
 
+impl<F> Body<F> {
+    pub(super) fn new(file: Arc<ChunkFile<F>>, table: Table) -> Body<F> {
+        Body { file, table, stream: Stream::default() }
+    }
+}
+
 /// The progress of a sequential writer, as byte offsets in the chunk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stream {
@@ -192,12 +200,17 @@ impl<F> Chunk<F> {
 
 impl<F> State<F> {
     /// Returns an error if the replica has failed or was removed.
-    pub(super) fn usable(&self) -> Result<(), StoreError> {
+    pub(super) fn usable(&self) -> Result<()> {
         match self.lifecycle {
             Lifecycle::Uncreated | Lifecycle::Present => Ok(()),
             Lifecycle::Failed | Lifecycle::Unreadable => Err(StoreError::Failed(self.header.chunk)),
             Lifecycle::Removed => Err(StoreError::NoChunk(self.header.chunk)),
         }
+    }
+
+    /// Returns the file, if it is open.
+    pub(super) fn file(&self) -> Option<Arc<ChunkFile<F>>> {
+        self.body.as_ref().map(|body| Arc::clone(&body.file))
     }
 
     pub(super) fn location(&self) -> Option<Location> {
@@ -258,12 +271,19 @@ impl<D: Disk> Store<D> {
         state.put_header(file, self.label.cluster)
     }
 
-    /// Opens the chunk's file and reads its table. Does nothing if it is already open or has no file yet.
-    pub(super) fn open_body(
+    /// Locks a replica for a change, and opens its file if it has one.
+    pub(super) fn lock_open<'a>(
         &self,
-        chunk: &Shared<D::File>,
-        state: &mut State<D::File>,
-    ) -> Result<(), StoreError> {
+        chunk: &'a Shared<D::File>,
+    ) -> Result<RwLockWriteGuard<'a, State<D::File>>> {
+        let mut state = chunk.write();
+        state.usable()?;
+        self.open_body(chunk, &mut state)?;
+        Ok(state)
+    }
+
+    /// Opens the chunk's file and reads its table. Does nothing if it is already open or has no file yet.
+    pub(super) fn open_body(&self, chunk: &Shared<D::File>, state: &mut State<D::File>) -> Result<()> {
         chunk.used.store(true, Ordering::Relaxed);
         if state.body.is_some() || state.lifecycle == Lifecycle::Uncreated {
             return Ok(());
@@ -273,7 +293,6 @@ impl<D: Disk> Store<D> {
                 self.packed_body(chunk.id, location).map_err(StoreError::io("cannot read a packed chunk"))?;
             state.blocks = body.table.extent();
             state.body = Some(body);
-            self.counters.opened.add(1);
             self.open.add(chunk);
             return Ok(());
         }
@@ -293,15 +312,11 @@ impl<D: Disk> Store<D> {
         state.is_altered = is_altered(&state.header, &table);
         state.header.extent = extent_of(&state.header, &table);
         let has_changed = differs(&table, state.closed_with.take());
-        state.body = Some(Body { file: Arc::new(ChunkFile::Own(file)), table, stream: Stream::default() });
+        state.body = Some(Body::new(Arc::new(ChunkFile::Own(file)), table));
         if has_changed {
-            return Err(self.fail(
-                state,
-                LOST_WRITE,
-                io::Error::other("its checksums changed while its file was closed"),
-            ));
+            let error = io::Error::other("its checksums changed while its file was closed");
+            return Err(self.fail(state, LOST_WRITE, error));
         }
-        self.counters.opened.add(1);
         self.open.add(chunk);
         Ok(())
     }
@@ -367,7 +382,7 @@ pub(super) fn extent_of(header: &Header, table: &Table) -> u32 {
 }
 
 /// Reads the table's bytes. A sector that is unreadable or beyond the end of the file reads as zeros.
-pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, StoreError> {
+pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>> {
     let mut bytes = vec![0; Table::bytes_for(blocks)];
     if file.read_at(&mut bytes, TABLE_AT).is_ok() {
         return Ok(bytes);
@@ -394,7 +409,5 @@ pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, 
 /// Returns the number of data blocks that a chunk file of `len` bytes covers.
 pub(super) fn blocks_of_len(len: u64) -> u32 {
     let blocks = len.saturating_sub(DATA_AT).div_ceil(BLOCK as u64);
-    u32::try_from(blocks)
-        .unwrap_or(u32::MAX)
-        .min(small(super::layout::SECTORS_MAX * super::layout::SECTOR_ENTRIES))
+    u32::try_from(blocks).unwrap_or(u32::MAX).min(small(SECTORS_MAX * SECTOR_ENTRIES))
 }

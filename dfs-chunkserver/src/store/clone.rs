@@ -8,7 +8,7 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::header::Header;
 use super::layout::data_at;
 use super::packed::Cause;
@@ -23,7 +23,7 @@ impl<D: Disk> Store<D> {
     /// - `Exists` if the replica is already here.
     /// - `NoSpace` if the disk is full. The new file is removed.
     /// - `Io` if the new replica has failed permanently.
-    pub fn clone_chunk(&self, from: ChunkId, header: Header) -> Result<(), StoreError> {
+    pub fn clone_chunk(&self, from: ChunkId, header: Header) -> Result<()> {
         let source = self.find(from)?;
         // A packed replica's view follows its compaction.
         let (file, table, extent) = {

@@ -11,7 +11,7 @@ use dfs_disk::Disk;
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::{TRASH, index, pack_path, trashed_pack_name};
 use super::pack::{Location, Pressure, Record, read_whole};
 use super::packed::Cause;
@@ -29,7 +29,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// The first failure. It loses nothing, and a later step retries.
-    pub fn maintain(&self, now_s: u64) -> Result<bool, StoreError> {
+    pub fn maintain(&self, now_s: u64) -> Result<bool> {
         let Some(mut rounds) = self.maintaining.try_lock() else { return Ok(false) };
         let new_round = self.set_time(now_s);
         if new_round {
@@ -88,7 +88,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    fn seal_packs(&self) -> Result<(), StoreError> {
+    fn seal_packs(&self) -> Result<()> {
         let sealed = self.packs.seal();
         self.check_packs();
         sealed.map_err(StoreError::full_or_io("cannot seal a pack"))
@@ -106,7 +106,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes the index and all footers, so that the next start scans nothing.
-    pub(super) fn prepare_next_start(&self) -> Result<(), StoreError> {
+    pub(super) fn prepare_next_start(&self) -> Result<()> {
         let _one = self.maintaining.lock();
         self.rest_idle();
         self.packs.close_active();
@@ -119,7 +119,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    fn compact(&self, victim: u32, now_s: u64, pressure: Pressure) -> Result<(), StoreError> {
+    fn compact(&self, victim: u32, now_s: u64, pressure: Pressure) -> Result<()> {
         let cannot = StoreError::full_or_io("cannot compact a pack");
         let mut copies = Vec::new();
         if !self.packs.is_unused(victim) {
@@ -149,7 +149,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Copies a replica out of a pack. Returns its new location, unless it has left the pack already or has failed.
-    fn relocate(&self, id: ChunkId, victim: u32) -> Result<Option<Location>, StoreError> {
+    fn relocate(&self, id: ChunkId, victim: u32) -> Result<Option<Location>> {
         let chunk = match self.find(id) {
             Err(StoreError::NoChunk(_)) => return Ok(None),
             found => found?,
@@ -182,10 +182,8 @@ impl<D: Disk> Store<D> {
                     bytes.get(index(at)..).and_then(|head| Record::decode(head, self.packs.salt(pack), at));
                 if !matches!(record, Some((_, Record::Chunk(copy))) if copy.data.pack != pack || copy.data.is_in(&bytes))
                 {
-                    let path = pack_path(pack);
-                    return Err(io::Error::other(format!(
-                        "the copy of chunk {id} in {path} reads back corrupt"
-                    )));
+                    let why = format!("the copy of chunk {id} in {} reads back corrupt", pack_path(pack));
+                    return Err(io::Error::other(why));
                 }
             }
         }

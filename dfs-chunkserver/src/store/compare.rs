@@ -8,7 +8,7 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
 use super::chunk::Lifecycle;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::small;
 use super::table::HOLE;
 
@@ -22,7 +22,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing, its table is unreadable, or a hole cannot be made. An unreadable block is not an
     /// error: it counts as different.
-    pub fn compare(&self, id: ChunkId, offset: u32, entries: &[u32]) -> Result<Vec<BlockHash>, StoreError> {
+    pub fn compare(&self, id: ChunkId, offset: u32, entries: &[u32]) -> Result<Vec<BlockHash>> {
         let first = offset / BLOCK_SIZE;
         let blocks = first..first.saturating_add(small(entries.len()));
         if blocks.end > self.config.chunk_size.blocks() {
@@ -30,10 +30,7 @@ impl<D: Disk> Store<D> {
         }
         let chunk = self.find(id)?;
         if chunk.read().lifecycle == Lifecycle::Uncreated {
-            let mut state = chunk.write();
-            if state.lifecycle == Lifecycle::Uncreated {
-                self.create_empty_file(&chunk, &mut state)?;
-            }
+            self.create_if_uncreated(&chunk, &mut chunk.write())?;
         }
         let own =
             self.entries(id, Range { offset: first * BLOCK_SIZE, len: small(entries.len()) * BLOCK_SIZE })?;

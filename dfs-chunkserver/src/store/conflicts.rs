@@ -14,7 +14,7 @@ use dfs_proto::units::BLOCK_SIZE;
 use zerocopy::byteorder::little_endian::{U32, U128};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
-use super::error::{Damage, StoreError};
+use super::error::{Damage, Result, StoreError};
 use super::layout::{BLOCK, CONFLICTS, index, small};
 use super::{Store, Write};
 
@@ -47,7 +47,7 @@ fn file_error(id: ChunkId, what: &'static str) -> impl Fn(io::Error) -> StoreErr
 }
 
 /// Returns a block's contents, if they match its hash.
-fn checked(chunk: ChunkId, block: u32, (hash, data): (BlockHash, Vec<u8>)) -> Result<BlockData, StoreError> {
+fn checked(chunk: ChunkId, block: u32, (hash, data): (BlockHash, Vec<u8>)) -> Result<BlockData> {
     match hash {
         BlockHash::HOLE => Ok(BlockData { block, data: Vec::new() }),
         _ if BlockHash::of(&data) == hash => Ok(BlockData { block, data }),
@@ -56,7 +56,7 @@ fn checked(chunk: ChunkId, block: u32, (hash, data): (BlockHash, Vec<u8>)) -> Re
 }
 
 impl<D: Disk> Store<D> {
-    fn hashed_block(&self, id: ChunkId, block: u32) -> Result<(BlockHash, Vec<u8>), StoreError> {
+    fn hashed_block(&self, id: ChunkId, block: u32) -> Result<(BlockHash, Vec<u8>)> {
         let mut found = (BlockHash::HOLE, vec![0; BLOCK]);
         self.visit_blocks(id, block..block.saturating_add(1), false, |hash, bytes| {
             found.0 = hash;
@@ -71,12 +71,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing, or the file cannot be written. Corrupt blocks are marked as such.
-    pub fn save_blocks(
-        &self,
-        id: ChunkId,
-        version: ChunkVersion,
-        blocks: &BlockSet,
-    ) -> Result<(), StoreError> {
+    pub fn save_blocks(&self, id: ChunkId, version: ChunkVersion, blocks: &BlockSet) -> Result<()> {
         let (mut entries, mut data) = (Vec::new(), Vec::new());
         for block in blocks.iter() {
             let (hash, bytes) = self.hashed_block(id, block)?;
@@ -110,7 +105,7 @@ impl<D: Disk> Store<D> {
         id: ChunkId,
         saved: Option<ChunkVersion>,
         blocks: &[u32],
-    ) -> Result<Vec<BlockData>, StoreError> {
+    ) -> Result<Vec<BlockData>> {
         let Some(version) = saved else {
             return blocks.iter().map(|block| checked(id, *block, self.hashed_block(id, *block)?)).collect();
         };
@@ -144,12 +139,10 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// As for a write. Some of the blocks may have been replaced.
-    pub fn replace_blocks(&self, id: ChunkId, blocks: &[BlockData]) -> Result<Digest, StoreError> {
+    pub fn replace_blocks(&self, id: ChunkId, blocks: &[BlockData]) -> Result<Digest> {
         for BlockData { block, data } in blocks {
-            let ranges = &[Range {
-                offset: block.checked_mul(BLOCK_SIZE).ok_or(StoreError::Invalid)?,
-                len: BLOCK_SIZE,
-            }];
+            let offset = block.checked_mul(BLOCK_SIZE).ok_or(StoreError::Invalid)?;
+            let ranges = &[Range { offset, len: BLOCK_SIZE }];
             let (own, _) = self.hashed_block(id, *block)?;
             if data.is_empty() && own != BlockHash::HOLE {
                 self.punch(id, ranges)?;
@@ -165,7 +158,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `NoChunk` if there is none.
-    pub fn release_blocks(&self, id: ChunkId, version: ChunkVersion) -> Result<(), StoreError> {
+    pub fn release_blocks(&self, id: ChunkId, version: ChunkVersion) -> Result<()> {
         let removed = self.disk.remove(&saved_path(id, version)).and_then(|()| self.disk.sync_dir(CONFLICTS));
         removed.map_err(file_error(id, "cannot delete the saved blocks of a conflict"))
     }

@@ -8,9 +8,9 @@ use dfs_proto::contents::{BlockHash, ContentHash};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::error::StoreError;
+use super::error::Result;
 use super::layout::{BLOCK, data_at, index, small};
-use super::read::{ReadMode, matches, read_unverified};
+use super::read::{ReadMode, matches, read_blocking};
 use super::scrub::read_full;
 use super::table::HOLE;
 
@@ -34,17 +34,14 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
-    pub fn verify(&self, id: ChunkId) -> Result<Verified, StoreError> {
+    pub fn verify(&self, id: ChunkId) -> Result<Verified> {
         // A failed rewrite fails the replica. After any other error, it may still be the best one that a recovery has.
         if let Err(error) = self.rewrite_if_only_cached(id) {
             log::warn!(chunk:% = id; "cannot compare the page cache with the disk: {error}");
         }
         let hashes = self.block_hashes(id, 0..u32::MAX, false)?;
-        let bad: Vec<u32> = (0..)
-            .zip(&hashes)
-            .filter(|(_, hash)| **hash == BlockHash::UNKNOWN)
-            .map(|(block, _)| block)
-            .collect();
+        let unknown = (0..).zip(&hashes).filter(|(_, hash)| **hash == BlockHash::UNKNOWN);
+        let bad: Vec<u32> = unknown.map(|(block, _)| block).collect();
         self.counters.corrupt_blocks.add(bad.len() as u64);
         let (good, digest) = (small(hashes.len() - bad.len()), self.table(id)?.digest);
         Ok(Verified { good, bad, digest, content: ContentHash::of(&hashes) })
@@ -54,12 +51,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
-    pub fn block_hashes(
-        &self,
-        id: ChunkId,
-        blocks: Range<u32>,
-        past_cache: bool,
-    ) -> Result<Vec<BlockHash>, StoreError> {
+    pub fn block_hashes(&self, id: ChunkId, blocks: Range<u32>, past_cache: bool) -> Result<Vec<BlockHash>> {
         let mut hashes = Vec::new();
         self.visit_blocks(id, blocks, past_cache, |hash, _| hashes.push(hash))?;
         Ok(hashes)
@@ -72,7 +64,7 @@ impl<D: Disk> Store<D> {
         blocks: Range<u32>,
         past_cache: bool,
         mut visit: impl FnMut(BlockHash, &[u8]),
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let chunk = self.find(id)?;
         let mut first = blocks.start;
         while first < blocks.end {
@@ -80,9 +72,7 @@ impl<D: Disk> Store<D> {
             let Some(body) = state.body.as_ref().filter(|body| first < body.table.extent()) else { break };
             let end = (first + STEP).min(blocks.end).min(body.table.extent());
             let mut buffer = self.pool.take(index(end - first) * BLOCK);
-            let read = |block, bytes: &mut [u8]| {
-                read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false)
-            };
+            let read = |block, bytes: &mut [u8]| read_blocking(body, block, bytes);
             let is_read = if past_cache {
                 read_full(&self.data_past_cache(id, body)?, data_at(first), buffer.as_mut())
             } else {

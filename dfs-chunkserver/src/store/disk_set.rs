@@ -54,10 +54,8 @@ pub fn load_all<D: Disk>(
             Err(error) => return Err((at, error)),
         }
     }
-    match outcome.failed.first() {
-        Some(_) if outcome.loaded.is_empty() => Err(outcome.failed.swap_remove(0)),
-        Some(_) | None => Ok(outcome),
-    }
+    let has_only_failures = outcome.loaded.is_empty() && !outcome.failed.is_empty();
+    if has_only_failures { Err(outcome.failed.swap_remove(0)) } else { Ok(outcome) }
 }
 
 fn has_chunks<D: Disk>(disk: &D) -> bool {

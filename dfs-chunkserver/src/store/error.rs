@@ -6,6 +6,9 @@ use std::io;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, ServerId};
 use dfs_proto::status::Status;
 
+/// The result of an operation on a chunk.
+pub(crate) type Result<T, E = StoreError> = std::result::Result<T, E>;
+
 /// The kind of damage to a stored block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Damage {

@@ -12,7 +12,7 @@ use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
 
 use super::Store;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::{BLOCK, EVIDENCE, SECTOR};
 
 const MAGIC: [u8; 8] = *b"DFSEVID1";
@@ -26,13 +26,13 @@ const SKIPS_MAX: u64 = 4;
 /// The offset of the record's own checksum.
 const CRC_AT: usize = 508;
 
-/// The part of a chunk file that was corrupt.
+/// The part of a chunk file that was corrupt. A record stores the number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadPart {
-    Block,
+    Block = 1,
     /// A sector of the checksum table.
-    TableSector,
-    HeaderSlot,
+    TableSector = 2,
+    HeaderSlot = 3,
 }
 
 /// Corrupt bytes and their location.
@@ -65,29 +65,13 @@ impl<F> Default for Ring<F> {
     }
 }
 
-impl BadPart {
-    fn code(self) -> u32 {
-        match self {
-            BadPart::Block => 1,
-            BadPart::TableSector => 2,
-            BadPart::HeaderSlot => 3,
-        }
-    }
-
-    fn from_code(code: u32) -> Option<BadPart> {
-        [BadPart::Block, BadPart::TableSector, BadPart::HeaderSlot]
-            .into_iter()
-            .find(|part| part.code() == code)
-    }
-}
-
 impl<D: Disk> Store<D> {
     /// Numbers the records and writes them durably. The caller holds the chunk's state lock, so the saved bytes are the
     /// ones that it replaces.
     ///
     /// # Errors
     /// If the records are not durable. The caller must then replace nothing.
-    pub(super) fn save_evidence(&self, records: &mut [Evidence]) -> Result<(), StoreError> {
+    pub(super) fn save_evidence(&self, records: &mut [Evidence]) -> Result<()> {
         if records.is_empty() {
             return Ok(());
         }
@@ -100,7 +84,6 @@ impl<D: Disk> Store<D> {
         }
         file.sync_data().map_err(evidence_error)?;
         ring.next = next;
-        self.counters.evidence.add(records.len() as u64);
         Ok(())
     }
 
@@ -119,7 +102,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn evidence(&self) -> Result<Vec<Evidence>, StoreError> {
+    pub fn evidence(&self) -> Result<Vec<Evidence>> {
         let _ring = self.evidence.lock();
         match self.disk.open(EVIDENCE, Open::Existing) {
             Ok(file) => read_ring(&file).map_err(StoreError::io("cannot read evidence.log")),
@@ -177,7 +160,7 @@ fn encode(record: &Evidence) -> Vec<u8> {
     out.extend_from_slice(&record.chunk.0.to_le_bytes());
     out.extend_from_slice(&record.at.to_le_bytes());
     let len = u32::try_from(record.bytes.len()).expect("a block at most");
-    for word in [record.version.0, record.config.0, record.part.code(), record.stored, len] {
+    for word in [record.version.0, record.config.0, record.part as u32, record.stored, len] {
         out.extend_from_slice(&word.to_le_bytes());
     }
     out.resize(SECTOR, 0);
@@ -196,14 +179,16 @@ fn decode(bytes: &[u8]) -> Option<Evidence> {
     if bytes.get(..8)? != MAGIC || crc32c(&summed) != Crc(word(CRC_AT)?) {
         return None;
     }
-    let len = usize::try_from(word(48)?).ok()?;
+    let (len, part) = (usize::try_from(word(48)?).ok()?, word(40)?);
     Some(Evidence {
         number: long(8)?,
         chunk: ChunkId(long(16)?),
         at: long(24)?,
         version: ChunkVersion(word(32)?),
         config: ConfigNum(word(36)?),
-        part: BadPart::from_code(word(40)?)?,
+        part: [BadPart::Block, BadPart::TableSector, BadPart::HeaderSlot]
+            .into_iter()
+            .find(|it| *it as u32 == part)?,
         stored: word(44)?,
         bytes: bytes.get(SECTOR..SECTOR.checked_add(len)?)?.to_vec(),
     })

@@ -13,7 +13,7 @@ use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 
 use super::Store;
-use super::error::{OpenError, StoreError};
+use super::error::{OpenError, Result, StoreError};
 use super::header::{Header, HeaderChange};
 use super::layout::{FENCES, SECTOR};
 
@@ -83,12 +83,9 @@ fn decode(bytes: &[u8]) -> Option<Record> {
     let count = usize::try_from(word(bytes, 16)).ok().filter(|count| *count <= RECORD_MAX)?;
     let len = (HEAD + count * ENTRY).next_multiple_of(SECTOR);
     let record = bytes.get(..len)?;
-    let entries: Vec<_> = record[HEAD..HEAD + count * ENTRY]
-        .as_chunks::<ENTRY>()
-        .0
-        .iter()
-        .map(|entry| (ChunkId(long(entry, 0)), ChunkVersion(word(entry, 8))))
-        .collect();
+    let (entries, _) = record[HEAD..HEAD + count * ENTRY].as_chunks::<ENTRY>();
+    let entry = |entry: &[u8; ENTRY]| (ChunkId(long(entry, 0)), ChunkVersion(word(entry, 8)));
+    let entries: Vec<_> = entries.iter().map(entry).collect();
     let number = long(record, 8);
     (encode(number, &entries) == record).then_some(Record { number, entries, len })
 }
@@ -105,8 +102,7 @@ fn replay(bytes: &[u8]) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
         at += record.len;
         number += 1;
     }
-    let rest = bytes[at..].chunks(SECTOR).enumerate().skip(1);
-    for (sector, _) in rest {
+    for sector in 1..bytes[at..].len().div_ceil(SECTOR) {
         if decode(&bytes[at + sector * SECTOR..]).is_some_and(|record| record.number > number) {
             return Err(OpenError::Damaged { file: FENCES });
         }
@@ -159,7 +155,7 @@ impl<F: DiskFile> Fences<F> {
 
     /// Appends and syncs records. After `NoSpace` the log is still valid: the next record overwrites the partial one,
     /// or a start drops it as a torn tail.
-    fn append(&mut self, entries: &[(ChunkId, ChunkVersion)]) -> Result<(), StoreError> {
+    fn append(&mut self, entries: &[(ChunkId, ChunkVersion)]) -> Result<()> {
         for part in entries.chunks(RECORD_MAX) {
             let bytes = encode(self.number + 1, part);
             let written = self.file.write_at(&[IoSlice::new(&bytes)], self.len);
@@ -182,10 +178,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// - For one chunk: `NoChunk`, `Failed`, or `Older` if its version is above the given one.
     /// - For the whole call: `NoSpace` if the log cannot grow. The fences still hold for this process.
-    pub fn fence(
-        &self,
-        fences: &[(ChunkId, ChunkVersion)],
-    ) -> Result<Vec<Result<(), StoreError>>, StoreError> {
+    pub fn fence(&self, fences: &[(ChunkId, ChunkVersion)]) -> Result<Vec<Result<()>>> {
         let mut log = self.fences.lock();
         let mut entries = Vec::with_capacity(fences.len());
         let mut results = Vec::with_capacity(fences.len());
@@ -211,7 +204,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    fn raise(&self, id: ChunkId, to: ChunkVersion) -> Result<(), StoreError> {
+    fn raise(&self, id: ChunkId, to: ChunkVersion) -> Result<()> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
         state.usable()?;
@@ -224,7 +217,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Compacts the log if it exceeds its limit, by dropping fences that durable headers already have.
-    fn compact_fences(&self, log: &mut Fences<D::File>) -> Result<(), StoreError> {
+    fn compact_fences(&self, log: &mut Fences<D::File>) -> Result<()> {
         if log.len <= log.limit {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use dfs_proto::ids::{ChunkId, OpenNum, Seq};
 use dfs_proto::note::FileNote;
 
 use super::Store;
-use super::error::StoreError;
+use super::error::Result;
 
 /// One chunk for [`Store::finalize_many`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,22 +34,18 @@ pub struct Contents {
 impl<D: Disk> Store<D> {
     /// Finalizes chunks, each in the given write epoch and with the given last write. A large batch costs two syncs of
     /// the disk. Returns `None` for a chunk that was written or reopened meanwhile.
-    pub fn finalize_many(&self, chunks: &[ToFinalize]) -> Vec<Result<Option<Contents>, StoreError>> {
+    pub fn finalize_many(&self, chunks: &[ToFinalize]) -> Vec<Result<Option<Contents>>> {
         let batch: Vec<(ChunkId, Option<Seq>)> = chunks.iter().map(|request| (request.chunk, None)).collect();
         let synced = self.sync_each(&batch);
-        let mut results: Vec<Result<Option<Contents>, StoreError>> = Vec::with_capacity(chunks.len());
-        let mut written = Vec::new();
-        for (at, (request, synced)) in chunks.iter().zip(synced).enumerate() {
-            let result = synced.and_then(|()| self.write_finalized_header(request));
-            if let Ok(Some(_)) = result {
-                written.push((at, (request.chunk, Some(request.seq))));
-            }
-            results.push(result);
-        }
-        let batch: Vec<(ChunkId, Option<Seq>)> = written.iter().map(|(_, batch)| *batch).collect();
-        for ((at, (id, _)), synced) in written.into_iter().zip(self.sync_each(&batch)) {
-            let is_still_finalized = synced.and_then(|()| self.is_finalized(id, chunks[at].open_num));
-            match is_still_finalized {
+        let write = |(request, synced): (_, Result<(), _>)| {
+            synced.and_then(|()| self.write_finalized_header(request))
+        };
+        let mut results: Vec<_> = chunks.iter().zip(synced).map(write).collect();
+        let written: Vec<usize> =
+            (0..chunks.len()).filter(|at| matches!(results[*at], Ok(Some(_)))).collect();
+        let batch: Vec<_> = written.iter().map(|at| (chunks[*at].chunk, Some(chunks[*at].seq))).collect();
+        for (at, synced) in written.into_iter().zip(self.sync_each(&batch)) {
+            match synced.and_then(|()| self.is_finalized(chunks[at].chunk, chunks[at].open_num)) {
                 Ok(true) => {}
                 Ok(false) => results[at] = Ok(None),
                 Err(error) => results[at] = Err(error),
@@ -60,15 +56,13 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes the finalized header of a chunk whose data has been synced.
-    fn write_finalized_header(&self, request: &ToFinalize) -> Result<Option<Contents>, StoreError> {
+    fn write_finalized_header(&self, request: &ToFinalize) -> Result<Option<Contents>> {
         let (id, open_num) = (request.chunk, request.open_num);
         if let Err(error) = self.trim(id) {
             log::debug!("chunk {id}: cannot release preallocated space: {error}");
         }
         let chunk = self.find(id)?;
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(&chunk, &mut state)?;
+        let mut state = self.lock_open(&chunk)?;
         if state.dirty() || state.header.open_num > open_num {
             return Ok(None);
         }
@@ -93,7 +87,7 @@ impl<D: Disk> Store<D> {
         Ok(Some(Contents { digest, blocks, extent: state.header.extent }))
     }
 
-    fn is_finalized(&self, id: ChunkId, open_num: OpenNum) -> Result<bool, StoreError> {
+    fn is_finalized(&self, id: ChunkId, open_num: OpenNum) -> Result<bool> {
         let header = self.header(id)?;
         Ok(!header.open && header.open_num == open_num)
     }

@@ -13,7 +13,7 @@ use parking_lot::RwLockReadGuard;
 
 use super::Store;
 use super::chunk::{Body, Lifecycle, Shared, State, read_table};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::header::Header;
 use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, chunk_path, small};
 use super::migrate;
@@ -67,7 +67,7 @@ pub(super) fn read_whole_table<F: DiskFile>(
     file: &F,
     header: &Header,
     blocks: u32,
-) -> Result<(Vec<u8>, u32), StoreError> {
+) -> Result<(Vec<u8>, u32)> {
     let bytes = read_table(file, blocks)?;
     let written = header.extent.div_ceil(BLOCK_SIZE).min(small(SECTORS_MAX * SECTOR_ENTRIES));
     if header.digest == NO_DIGEST
@@ -102,7 +102,7 @@ impl<D: Disk> Store<D> {
         &self,
         chunk: &'a Shared<D::File>,
         mode: ReadMode,
-    ) -> Result<RwLockReadGuard<'a, State<D::File>>, StoreError> {
+    ) -> Result<RwLockReadGuard<'a, State<D::File>>> {
         let state = self.with_body(chunk, mode)?;
         if !state.has_altered_table() {
             return Ok(state);
@@ -122,7 +122,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing, has failed, or its table is unreadable.
-    pub fn check_unaltered(&self, id: ChunkId) -> Result<(), StoreError> {
+    pub fn check_unaltered(&self, id: ChunkId) -> Result<()> {
         let chunk = self.find(id)?;
         if chunk.read().header.open {
             return Ok(());
@@ -154,20 +154,19 @@ impl<D: Disk> Store<D> {
 
     /// Marks the replica as open, and erases the digest of an own file durably. Costs such a file one sync for each reopening that
     /// leads to a write.
-    pub(super) fn before_data_change(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+    pub(super) fn before_data_change(&self, state: &mut State<D::File>) -> Result<()> {
         // The header may still be finalized, if the master has lost that record and continues the write epoch. In a pack, one record
         // holds the header and the changed data.
         state.header.open |= state.packed.is_some();
         if state.header.digest == NO_DIGEST || state.packed.is_some() {
             return Ok(());
         }
-        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
+        let Some(file) = state.file() else { return Ok(()) };
         (state.header.digest, state.header.open) = (NO_DIGEST, true);
         if let Err(error) = self.write_slot(state, &file).and_then(|()| self.sync_file(&file)) {
             return Err(self.fail(state, "cannot reopen a finalized chunk", error));
         }
-        let (writes, slot_gen) = (state.writes, state.slots.slot_gen);
-        self.covered(state, writes, slot_gen);
+        state.mark_synced();
         Ok(())
     }
 
@@ -176,11 +175,9 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// When the chunk is not here or its table is unreadable. After a write error the replica has failed.
-    pub fn restore_table(&self, id: ChunkId) -> Result<bool, StoreError> {
+    pub fn restore_table(&self, id: ChunkId) -> Result<bool> {
         let chunk = self.find(id)?;
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(&chunk, &mut state)?;
+        let mut state = self.lock_open(&chunk)?;
         let digest = state.header.digest;
         let damaged = |body: &&mut Body<_>| digest != NO_DIGEST && body.table.has_lost_entries();
         let Some(body) = state.body.as_mut().filter(damaged) else { return Ok(false) };

@@ -9,10 +9,7 @@ use std::ops::Range;
 
 use dfs_proto::checksum::{Digest, crc32c};
 use dfs_proto::coding::FragmentOf;
-use dfs_proto::control::ReplicaInfo;
-use dfs_proto::ids::{
-    ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Ino, OpenNum, OsBootId, Seq, SizeEpoch,
-};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, Ino, OpenNum, OsBootId, Seq, SizeEpoch};
 use dfs_proto::note::{FileNote, NOTE_PATH_MAX, NotedGoals};
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 use zerocopy::byteorder::little_endian::{U16, U32, U64, U128};
@@ -35,7 +32,7 @@ const FLAG_FRAGMENT: u32 = 1 << 4;
 const GOALS_SHIFT: u32 = 8;
 
 /// A replica's metadata.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Header {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
@@ -70,47 +67,12 @@ impl Header {
     /// Returns the header of a new replica.
     #[must_use]
     pub fn new(chunk: ChunkId, version: ChunkVersion, config: ConfigNum, open_num: OpenNum) -> Header {
-        Header {
-            chunk,
-            version,
-            config,
-            open_num,
-            size_epoch: SizeEpoch(0),
-            open: true,
-            learner: false,
-            failed: false,
-            seq_synced: Seq(0),
-            os_boot: OsBootId(0),
-            ino: Ino(0),
-            index: ChunkIndex(0),
-            digest: Digest(0),
-            extent: 0,
-            members: 0,
-            note: None,
-            written_s: 0,
-        }
+        Header { chunk, version, config, open_num, open: true, ..Header::default() }
     }
 
     #[must_use]
     pub fn is_fragment(&self) -> bool {
         self.note.as_ref().is_some_and(|note| note.fragment.is_some())
-    }
-
-    /// Returns the description of the replica for the master.
-    #[must_use]
-    pub fn info(&self, disk: DiskId) -> ReplicaInfo {
-        ReplicaInfo {
-            chunk: self.chunk,
-            version: self.version,
-            config: self.config,
-            open_num: self.open_num,
-            disk,
-            learner: self.learner,
-            fenced: false,
-            closed: (!self.open).then_some(self.digest.0),
-            ino: self.ino,
-            index: self.index,
-        }
     }
 }
 
@@ -125,7 +87,6 @@ pub struct HeaderChange {
     pub open: Option<bool>,
     pub learner: Option<bool>,
     pub os_boot: Option<OsBootId>,
-    pub digest: Option<Digest>,
     pub members: Option<u8>,
     /// The configuration and the write epoch may decrease, because the master's log was rolled back.
     pub rewinds: bool,
@@ -146,7 +107,6 @@ impl HeaderChange {
         if self.rewinds || !(same_version && self.open_num.is_some_and(is_stale)) {
             header.open_num = self.open_num.unwrap_or(header.open_num);
             header.open = self.open.unwrap_or(header.open);
-            header.digest = self.digest.unwrap_or(header.digest);
         }
         header.version = self.version.unwrap_or(header.version);
         header.config = self.config.unwrap_or(header.config);
@@ -197,10 +157,8 @@ pub(super) enum SlotContent {
     /// Not a valid header for this cluster and chunk. A sector is never torn, so the cause is corruption or a
     /// misdirected write.
     Damaged,
-    Valid {
-        header: Header,
-        slot_gen: u64,
-    },
+    /// A header, and the number that orders the two slots.
+    Valid { header: Header, slot_gen: u64 },
 }
 
 /// Returns the base-2 logarithm of a chunk size, which is a power of two.

@@ -27,15 +27,8 @@ macro_rules! counters {
 counters! {
     reads,
     read_bytes,
-    /// Reads that had to be handed to a thread that may block.
-    would_block,
     writes,
     written_bytes,
-    /// Writes of zeros.
-    punches,
-    /// Partially written blocks, which were merged with their old contents.
-    merges,
-    chunks_created,
     /// Packed replicas that moved to their own file.
     unpacked,
     /// Packs removed by compaction.
@@ -49,16 +42,10 @@ counters! {
     damaged_sectors,
     /// Torn blocks whose checksum was recomputed from their data (rule B3).
     torn_resolved,
-    repaired_blocks,
-    /// Slots, sectors and blocks that were rewritten from an intact copy in memory.
-    rewritten,
-    /// Records of corrupt bytes that were saved as evidence.
-    evidence,
     no_space,
     /// Replicas that failed permanently.
     failed,
-    /// Chunk files opened, and chunk files evicted.
-    opened,
+    /// Chunk files evicted.
     closed,
 }
 

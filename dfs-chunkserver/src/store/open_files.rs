@@ -4,13 +4,14 @@
 //! If all open files have unsynced writes, one sync of the whole disk allows them to be closed.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use dfs_disk::Disk;
 use parking_lot::Mutex;
 
 use super::Store;
-use super::chunk::Shared;
+use super::chunk::{Shared, State};
 
 #[derive(Debug)]
 pub(super) struct OpenFiles<F> {
@@ -82,18 +83,15 @@ impl<F> OpenFiles<F> {
                 ring.push_back(chunk);
                 continue;
             }
-            let keep = match chunk.state.try_write() {
-                // A pack keeps its own descriptor until it is synced.
-                Some(mut state) if !state.dirty() || state.packed.is_some() || state.body.is_none() => {
-                    state.closed_with = state.known_digest();
-                    state.body = None;
-                    closed += 1;
-                    false
-                }
-                Some(_) | None => true,
-            };
-            if keep {
-                ring.push_back(chunk);
+            // A pack keeps its own descriptor until it is synced.
+            let can_close =
+                |state: &State<F>| !state.dirty() || state.packed.is_some() || state.body.is_none();
+            if let Some(mut state) = chunk.state.try_write().filter(|state| can_close(state)) {
+                state.closed_with = state.known_digest();
+                state.body = None;
+                closed += 1;
+            } else {
+                ring.push_back(Arc::clone(&chunk));
             }
             self.count.store(ring.len(), Ordering::Relaxed);
         }

@@ -112,6 +112,13 @@ struct Unsealed<F> {
     zeros: ZerosAhead,
 }
 
+impl<F> Unsealed<F> {
+    fn new(file: Arc<F>) -> Unsealed<F> {
+        let (entries, zeros) = (BTreeMap::new(), ZerosAhead::default());
+        Unsealed { file, entries, dirty: false, named: false, torn: false, zeros }
+    }
+}
+
 impl<F> Pack<F> {
     fn new(len: u32) -> Pack<F> {
         Pack {
@@ -178,15 +185,7 @@ impl<F> Log<F> {
     fn activate(&mut self, number: u32, file: F) {
         let file = Arc::new(file);
         let weak = Arc::downgrade(&file);
-        let unsealed = Unsealed {
-            file,
-            entries: BTreeMap::new(),
-            dirty: false,
-            named: false,
-            torn: false,
-            zeros: ZerosAhead::default(),
-        };
-        self.packs.insert(number, Pack { file: weak, unsealed: Some(unsealed), ..Pack::new(0) });
+        self.packs.insert(number, Pack { file: weak, unsealed: Some(Unsealed::new(file)), ..Pack::new(0) });
         self.active = Some(number);
     }
 
@@ -369,15 +368,11 @@ impl<D: Disk> Packs<D> {
     /// Reads a replica's record. Also returns the open pack, for a caller that goes on to read the data.
     pub(super) fn read(&self, id: ChunkId, location: Location) -> io::Result<(ChunkRecord, Arc<D::File>)> {
         let file = self.file(location.pack)?;
-        let record =
-            (0..2).find_map(|copy| self.read_copy(&file, id, location, copy).ok()).ok_or_else(|| {
-                self.note_damage(location.pack);
-                let path = pack_path(location.pack);
-                io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!("the record at {} of {path} is corrupt", location.at),
-                )
-            })?;
+        let Some(record) = (0..2).find_map(|copy| self.read_copy(&file, id, location, copy).ok()) else {
+            self.note_damage(location.pack);
+            let why = format!("the record at {} of {} is corrupt", location.at, pack_path(location.pack));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        };
         Ok((record, file))
     }
 }

@@ -13,13 +13,13 @@ use dfs_proto::ids::ChunkId;
 
 use super::Store;
 use super::chunk::{Body, Holes, Lifecycle, Packed, State, Stream};
-use super::error::{Damage, StoreError, is_resource_exhaustion};
+use super::error::{Damage, Result, StoreError, is_resource_exhaustion};
 use super::file::{ChunkFile, View};
 use super::finalized::erase_outdated_digest;
 use super::header::{Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, chunk_dir, chunk_path, data_at, index, pack_path, small};
 use super::pack::{ChunkRecord, DATA_MAX, Location, Reserve};
-use super::read::{ReadMode, read_unverified};
+use super::read::read_blocking;
 use super::table::{HOLE, Table};
 
 /// Every write copies the whole replica, so one that is written more often moves to its own file.
@@ -75,13 +75,13 @@ impl Removals {
 }
 
 /// Returns all blocks up to the table's extent, unverified: they keep their checksums wherever they go.
-fn image<F: DiskFile>(chunk: ChunkId, body: &Body<F>, cause: Cause) -> Result<Vec<u8>, StoreError> {
+fn image<F: DiskFile>(chunk: ChunkId, body: &Body<F>, cause: Cause) -> Result<Vec<u8>> {
     let mut bytes = vec![0; index(body.table.extent()) * BLOCK];
-    if read_unverified(body, 0, &mut bytes, ReadMode::MayBlock)? {
+    if read_blocking(body, 0, &mut bytes) {
         return Ok(bytes);
     }
     for (block, bytes) in (0..).zip(bytes.as_chunks_mut::<BLOCK>().0) {
-        if !read_unverified(body, block, bytes, ReadMode::MayBlock)? {
+        if !read_blocking(body, block, bytes) {
             if cause != Cause::Repair {
                 return Err(StoreError::Corrupt { chunk, block, damage: Damage::Unreadable });
             }
@@ -101,15 +101,13 @@ impl<D: Disk> Store<D> {
     pub(super) fn packed_body(&self, id: ChunkId, location: Location) -> io::Result<(Header, Body<D::File>)> {
         let (ChunkRecord { header, table: entries, data }, _open) = self.packs.read(id, location)?;
         let file = ChunkFile::packed(Some(self.packs.file(data.pack)?), data);
-        let mut table = Table::default();
-        (0..).zip(entries).for_each(|(block, entry)| table.set(block, entry));
-        Ok((header, Body { file: Arc::new(file), table, stream: Stream::default() }))
+        Ok((header, Body::new(Arc::new(file), Table::of(&entries))))
     }
 
     /// Appends a packed replica's header, table and staged blocks as one record. Does nothing for an own file.
     ///
     /// An error of the disk fails the replica. After any other, it is as its previous record describes it.
-    pub(super) fn commit(&self, state: &mut State<D::File>, cause: Cause) -> Result<(), StoreError> {
+    pub(super) fn commit(&self, state: &mut State<D::File>, cause: Cause) -> Result<()> {
         match self.append_record(state, cause) {
             Ok(()) => Ok(()),
             Err(StoreError::Io { what, source }) if !is_resource_exhaustion(&source) => {
@@ -123,7 +121,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Like [`Store::commit`], but an error leaves the staged changes and does not fail the replica.
-    pub(super) fn append_record(&self, state: &mut State<D::File>, cause: Cause) -> Result<(), StoreError> {
+    pub(super) fn append_record(&self, state: &mut State<D::File>, cause: Cause) -> Result<()> {
         let (Some(packed), Some(body)) = (&mut state.packed, &state.body) else { return Ok(()) };
         let view = body.file.view().expect("a packed replica has a view");
         let (data, changed) = {
@@ -157,7 +155,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    fn roll_back(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+    fn roll_back(&self, state: &mut State<D::File>) -> Result<()> {
         let Some(location) = state.location() else {
             (state.body, state.packed, state.lifecycle) = (None, None, Lifecycle::Uncreated);
             state.writes = state.synced;
@@ -187,6 +185,11 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    /// Makes all records in the packs durable. A failure marks the disk as suspect.
+    pub(super) fn sync_packs(&self) -> Result<()> {
+        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))
+    }
+
     /// Makes a packed replica's records durable. `named` says that an earlier sync covered the replica.
     pub(super) fn sync_packed(&self, id: ChunkId, named: bool) -> io::Result<()> {
         self.sync_all_packed([(id, named)].into_iter())
@@ -211,19 +214,13 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// When the chunk is not here, or its record is unreadable.
-    pub fn stored(&self, id: ChunkId) -> Result<Stored, StoreError> {
+    pub fn stored(&self, id: ChunkId) -> Result<Stored> {
         let chunk = self.peek(id)?;
         let state = chunk.read();
         let Some(location) = state.location() else {
             let heads = SLOTS.map(|at| at..at + SECTOR as u64);
-            let data = DATA_AT..data_at(state.blocks);
-            return Ok(Stored {
-                packed: false,
-                head_file: chunk_path(id),
-                heads,
-                data_file: chunk_path(id),
-                data,
-            });
+            let (file, data) = (chunk_path(id), DATA_AT..data_at(state.blocks));
+            return Ok(Stored { packed: false, head_file: file.clone(), heads, data_file: file, data });
         };
         let (ChunkRecord { data, .. }, _) =
             self.packs.read(id, location).map_err(StoreError::io("cannot read a packed chunk"))?;
@@ -238,7 +235,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Moves a packed replica to its own file if a write up to `end` calls for it.
-    pub(super) fn unpack_for(&self, state: &mut State<D::File>, end: u32) -> Result<(), StoreError> {
+    pub(super) fn unpack_for(&self, state: &mut State<D::File>, end: u32) -> Result<()> {
         let Some(Packed { writes, .. }) = state.packed else { return Ok(()) };
         if !self.fits_pack(end) {
             return self.unpack(state);
@@ -251,7 +248,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Moves an open packed replica to its own file. An error leaves it packed, or failed.
-    pub(super) fn unpack(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+    pub(super) fn unpack(&self, state: &mut State<D::File>) -> Result<()> {
         let (Some(Packed { location: Some(location), sync_begun, .. }), Some(body)) =
             (state.packed, &state.body)
         else {
@@ -308,10 +305,8 @@ pub(super) fn write_blocks<F: DiskFile>(file: &F, table: &Table, bytes: &[u8]) -
     let mut first = 0;
     for run in table.used().chunk_by(|left, right| (*left == HOLE) == (*right == HOLE)) {
         if run[0] != HOLE {
-            file.write_at(
-                &[IoSlice::new(&bytes[first * BLOCK..][..run.len() * BLOCK])],
-                data_at(small(first)),
-            )?;
+            let run = &bytes[first * BLOCK..][..run.len() * BLOCK];
+            file.write_at(&[IoSlice::new(run)], data_at(small(first)))?;
         }
         first += run.len();
     }

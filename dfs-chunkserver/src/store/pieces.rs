@@ -5,7 +5,7 @@ use dfs_proto::chunk::Range;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::{BLOCK, index};
 
 /// A write: the concatenated data of its ranges, and one checksum for each part of a block that a range covers, in
@@ -45,7 +45,7 @@ impl Piece<'_> {
 
 impl<'a> Write<'a> {
     /// Validates the write, verifies every checksum, and returns the pieces in order.
-    pub(super) fn pieces(&self, chunk: ChunkId, chunk_size: u32) -> Result<Vec<Piece<'a>>, StoreError> {
+    pub(super) fn pieces(&self, chunk: ChunkId, chunk_size: u32) -> Result<Vec<Piece<'a>>> {
         if !self.fits(chunk_size) {
             return Err(StoreError::Invalid);
         }

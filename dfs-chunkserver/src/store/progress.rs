@@ -6,18 +6,18 @@ use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::SCRUB;
 
 const MAGIC: [u8; 8] = *b"DFSSCRUB";
 /// The most corrupt blocks in the file. The next scrub finds the others again.
-const DAMAGED_MAX: usize = 256;
+pub(crate) const DAMAGED_SAVED: usize = 256;
 const WORDS: usize = 6;
-const LEN_MAX: usize = 8 + WORDS * 8 + 4 + DAMAGED_MAX * 12 + 4;
+const LEN_MAX: usize = 8 + WORDS * 8 + 4 + DAMAGED_SAVED * 12 + 4;
 
 /// The saved state of a scrub.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Progress {
+pub struct ScrubMark {
     /// The number of completed passes.
     pub passes: u64,
     /// The duration of this pass so far, and that of the previous pass (0 if there was none).
@@ -36,31 +36,31 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the file cannot be written. The previous progress remains.
-    pub fn save_progress(&self, progress: &Progress, now_s: u64) -> Result<(), StoreError> {
+    pub fn save_progress(&self, progress: &ScrubMark, now_s: u64) -> Result<()> {
         replace_file(&self.disk, SCRUB, &encode(progress, now_s))
             .map_err(StoreError::full_or_io("cannot save the scrub progress"))
     }
 
     /// Returns the saved progress, with the time since it was saved added to the elapsed time.
     #[must_use]
-    pub fn progress(&self, now_s: u64) -> Progress {
-        let Ok(bytes) = read_file(&self.disk, SCRUB, LEN_MAX) else { return Progress::default() };
+    pub fn progress(&self, now_s: u64) -> ScrubMark {
+        let Ok(bytes) = read_file(&self.disk, SCRUB, LEN_MAX) else { return ScrubMark::default() };
         match decode(&bytes) {
             Some((progress, saved_s)) => {
                 let downtime_ms = now_s.saturating_sub(saved_s).saturating_mul(1000);
-                Progress { elapsed_ms: progress.elapsed_ms.saturating_add(downtime_ms), ..progress }
+                ScrubMark { elapsed_ms: progress.elapsed_ms.saturating_add(downtime_ms), ..progress }
             }
             None => {
                 log::error!("the progress file {SCRUB} is corrupt; restarting the scrub");
-                Progress::default()
+                ScrubMark::default()
             }
         }
     }
 }
 
-fn encode(progress: &Progress, now_s: u64) -> Vec<u8> {
-    let Progress { passes, elapsed_ms, last_ms, cursor, done, damaged } = progress;
-    let damaged = &damaged[..damaged.len().min(DAMAGED_MAX)];
+fn encode(progress: &ScrubMark, now_s: u64) -> Vec<u8> {
+    let ScrubMark { passes, elapsed_ms, last_ms, cursor, done, damaged } = progress;
+    let damaged = &damaged[..damaged.len().min(DAMAGED_SAVED)];
     let mut bytes = MAGIC.to_vec();
     for word in [*passes, now_s, *elapsed_ms, *last_ms, cursor.0, *done] {
         bytes.extend_from_slice(&word.to_le_bytes());
@@ -74,7 +74,7 @@ fn encode(progress: &Progress, now_s: u64) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Option<(Progress, u64)> {
+fn decode(bytes: &[u8]) -> Option<(ScrubMark, u64)> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     let rest = body.strip_prefix(&MAGIC)?;
     if crc32c(body).0 != u32::from_le_bytes(*crc) {
@@ -93,7 +93,7 @@ fn decode(bytes: &[u8]) -> Option<(Progress, u64)> {
         Some((ChunkId(u64::from_le_bytes(*chunk)), u32::from_le_bytes(*block.first_chunk()?)))
     };
     let damaged = entries.iter().map(entry).collect::<Option<Vec<_>>>()?;
-    let progress = Progress {
+    let progress = ScrubMark {
         passes: word(0),
         elapsed_ms: word(2),
         last_ms: word(3),
@@ -108,8 +108,8 @@ fn decode(bytes: &[u8]) -> Option<(Progress, u64)> {
 mod tests {
     use super::*;
 
-    fn sample() -> Progress {
-        Progress {
+    fn sample() -> ScrubMark {
+        ScrubMark {
             passes: 3,
             elapsed_ms: 1_000,
             last_ms: 2_000,
@@ -139,8 +139,11 @@ mod tests {
         for len in 0..bytes.len() {
             assert_eq!(decode(&bytes[..len]), None, "length {len}");
         }
-        let many = Progress { damaged: vec![(ChunkId(1), 2); DAMAGED_MAX + 9], ..sample() };
+        let many = ScrubMark { damaged: vec![(ChunkId(1), 2); DAMAGED_SAVED + 9], ..sample() };
         let bytes = encode(&many, 1);
-        assert_eq!((bytes.len(), decode(&bytes).map(|(p, _)| p.damaged.len())), (LEN_MAX, Some(DAMAGED_MAX)));
+        assert_eq!(
+            (bytes.len(), decode(&bytes).map(|(p, _)| p.damaged.len())),
+            (LEN_MAX, Some(DAMAGED_SAVED))
+        );
     }
 }

@@ -17,7 +17,7 @@ use dfs_proto::ids::ChunkId;
 
 use super::Store;
 use super::chunk::{Lifecycle, Shared, State};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::BLOCK;
 use super::packed::Cause;
 use super::table::HOLE;
@@ -28,15 +28,13 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `Invalid`, `Corrupt` and `NoSpace` change nothing. `Io` means that the replica has failed.
-    pub fn punch(&self, id: ChunkId, ranges: &[Range]) -> Result<(), StoreError> {
+    pub fn punch(&self, id: ChunkId, ranges: &[Range]) -> Result<()> {
         if ranges.last().is_none_or(|range| range.end() > self.config.chunk_size.bytes()) {
             return Err(StoreError::Invalid);
         }
         let chunk = self.find(id)?;
         {
-            let mut state = chunk.write();
-            state.usable()?;
-            self.open_body(&chunk, &mut state)?;
+            let mut state = self.lock_open(&chunk)?;
             if state.lifecycle == Lifecycle::Uncreated {
                 // From a chunk's first write on, its members are checked for their files.
                 self.create_empty_file(&chunk, &mut state)?;
@@ -44,7 +42,6 @@ impl<D: Disk> Store<D> {
                 self.punch_ranges(&chunk, &mut state, ranges)?;
             }
         }
-        self.counters.punches.add(1);
         self.limit_open_files();
         Ok(())
     }
@@ -54,7 +51,7 @@ impl<D: Disk> Store<D> {
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
         ranges: &[Range],
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         self.before_data_change(state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         let mut merged: Vec<(u32, Box<[u8; BLOCK]>)> = Vec::new();
@@ -83,14 +80,18 @@ impl<D: Disk> Store<D> {
         self.commit(state, Cause::Update)
     }
 
-    /// Creates the file of a chunk that has only holes.
-    pub(super) fn create_empty_file(
+    pub(super) fn create_if_uncreated(
         &self,
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
+        if state.lifecycle == Lifecycle::Uncreated { self.create_empty_file(chunk, state) } else { Ok(()) }
+    }
+
+    /// Creates the file of a chunk that has only holes.
+    fn create_empty_file(&self, chunk: &Shared<D::File>, state: &mut State<D::File>) -> Result<()> {
         self.create_file(chunk, state, self.fits_pack(state.header.extent))?;
-        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
+        let Some(file) = state.file() else { return Ok(()) };
         state.writes += 1;
         match self.write_initial_head(state, &file) {
             Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(self.no_space(chunk, state, true)),

@@ -14,7 +14,7 @@ use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::Store;
 use super::chunk::{Body, Lifecycle, Shared, State};
-use super::error::{Damage, StoreError};
+use super::error::{Damage, Result, StoreError};
 use super::file::ChunkFile;
 use super::layout::{BLOCK, data_at, index, small};
 use super::pool::Buffer;
@@ -57,7 +57,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `Corrupt` names the first bad block. No part of a range with a bad block is returned.
-    pub fn read(&self, id: ChunkId, offset: u32, len: u32, mode: ReadMode) -> Result<ReadBlocks, StoreError> {
+    pub fn read(&self, id: ChunkId, offset: u32, len: u32, mode: ReadMode) -> Result<ReadBlocks> {
         let chunk = match (mode, self.replicas.active(id)) {
             (_, Some(chunk)) => Ok(chunk),
             (ReadMode::MayBlock, None) => self.find(id),
@@ -65,13 +65,9 @@ impl<D: Disk> Store<D> {
             (ReadMode::CachedOnly, None) => Err(StoreError::NoChunk(id)),
         };
         let result = chunk.and_then(|chunk| self.read_chunk(&chunk, offset, len, mode));
-        match &result {
-            Ok(blocks) => {
-                self.counters.reads.add(1);
-                self.counters.read_bytes.add(blocks.data.len() as u64);
-            }
-            Err(StoreError::WouldBlock) => self.counters.would_block.add(1),
-            Err(_) => {}
+        if let Ok(blocks) = &result {
+            self.counters.reads.add(1);
+            self.counters.read_bytes.add(blocks.data.len() as u64);
         }
         if mode == ReadMode::MayBlock {
             self.limit_open_files();
@@ -85,7 +81,7 @@ impl<D: Disk> Store<D> {
         offset: u32,
         len: u32,
         mode: ReadMode,
-    ) -> Result<ReadBlocks, StoreError> {
+    ) -> Result<ReadBlocks> {
         let end = offset.checked_add(len).filter(|end| *end <= self.config.chunk_size.bytes());
         let end = end.ok_or(StoreError::Invalid)?.div_ceil(BLOCK_SIZE);
         let first = offset / BLOCK_SIZE;
@@ -102,7 +98,7 @@ impl<D: Disk> Store<D> {
             if mode == ReadMode::CachedOnly {
                 return Err(StoreError::WouldBlock);
             }
-            return self.find_unreadable(chunk, body, first, end);
+            return Err(self.find_unreadable(chunk.id, body, first, end));
         }
         let crcs = check(body, first, bytes).map_err(|block| self.corrupt(chunk.id, block))?;
         drop(state);
@@ -126,8 +122,7 @@ impl<D: Disk> Store<D> {
     /// Returns a replica's file for a read whose bytes are discarded, so that writers need not wait for it.
     fn unlocked_file(&self, id: ChunkId) -> Option<Arc<ChunkFile<D::File>>> {
         let chunk = self.find(id).ok()?;
-        let state = self.with_body(&chunk, ReadMode::MayBlock).ok()?;
-        state.body.as_ref().map(|body| Arc::clone(&body.file))
+        self.with_body(&chunk, ReadMode::MayBlock).ok()?.file()
     }
 
     /// Returns a buffer and the range of `len` bytes in it to read into. A large range starts on a cache line.
@@ -145,7 +140,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable.
-    pub fn data_map(&self, id: ChunkId) -> Result<Vec<u8>, StoreError> {
+    pub fn data_map(&self, id: ChunkId) -> Result<Vec<u8>> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         let Some(body) = &state.body else { return Ok(Vec::new()) };
@@ -163,7 +158,7 @@ impl<D: Disk> Store<D> {
         &self,
         chunk: &'a Shared<D::File>,
         mode: ReadMode,
-    ) -> Result<RwLockReadGuard<'a, State<D::File>>, StoreError> {
+    ) -> Result<RwLockReadGuard<'a, State<D::File>>> {
         let state = match mode {
             ReadMode::MayBlock => chunk.read(),
             ReadMode::CachedOnly => chunk.state.try_read().ok_or(StoreError::WouldBlock)?,
@@ -179,10 +174,7 @@ impl<D: Disk> Store<D> {
             return Err(StoreError::WouldBlock);
         }
         drop(state);
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(chunk, &mut state)?;
-        Ok(RwLockWriteGuard::downgrade(state))
+        self.lock_open(chunk).map(RwLockWriteGuard::downgrade)
     }
 
     fn corrupt(&self, chunk: ChunkId, block: u32) -> StoreError {
@@ -195,30 +187,19 @@ impl<D: Disk> Store<D> {
     }
 
     /// Rereads the blocks of a failed read one by one, because the error must name the unreadable block.
-    fn find_unreadable<R>(
-        &self,
-        chunk: &Shared<D::File>,
-        body: &Body<D::File>,
-        first: u32,
-        end: u32,
-    ) -> Result<R, StoreError> {
+    fn find_unreadable(&self, chunk: ChunkId, body: &Body<D::File>, first: u32, end: u32) -> StoreError {
         let mut bytes = [0; BLOCK];
-        let hit = (first..end)
-            .find(|block| !matches!(read_unverified(body, *block, &mut bytes, ReadMode::MayBlock), Ok(true)));
-        let block = hit.unwrap_or(first);
+        let block = (first..end).find(|block| !read_blocking(body, *block, &mut bytes)).unwrap_or(first);
         self.counters.corrupt_blocks.add(1);
-        log::error!(
-            chunk:% = chunk.id, block;
-            "a block is unreadable; it will be repaired from another replica"
-        );
-        Err(StoreError::Corrupt { chunk: chunk.id, block, damage: Damage::Unreadable })
+        log::error!(chunk:%, block; "a block is unreadable; it will be repaired from another replica");
+        StoreError::Corrupt { chunk, block, damage: Damage::Unreadable }
     }
 
     /// Returns the offset at which the last block with data ends.
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable.
-    pub fn extent(&self, id: ChunkId) -> Result<u32, StoreError> {
+    pub fn extent(&self, id: ChunkId) -> Result<u32> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         Ok(state.body.as_ref().map_or(0, |body| body.table.extent() * BLOCK_SIZE))
@@ -228,7 +209,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable.
-    pub fn entries(&self, id: ChunkId, range: Range) -> Result<Vec<u32>, StoreError> {
+    pub fn entries(&self, id: ChunkId, range: Range) -> Result<Vec<u32>> {
         let blocks = range.offset / BLOCK_SIZE..range.end() / BLOCK_SIZE;
         if blocks.end > self.config.chunk_size.blocks() {
             return Err(StoreError::Invalid);
@@ -243,7 +224,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable.
-    pub fn table(&self, id: ChunkId) -> Result<TableCopy, StoreError> {
+    pub fn table(&self, id: ChunkId) -> Result<TableCopy> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         let none = Table::default();
@@ -261,7 +242,7 @@ pub(super) fn read_unverified<F: DiskFile>(
     first: u32,
     buf: &mut [u8],
     mode: ReadMode,
-) -> Result<bool, StoreError> {
+) -> Result<bool> {
     let blocks = first..first + small(buf.len() / BLOCK);
     if blocks.clone().any(|block| body.table.get(block) != HOLE) {
         let n = match mode {
@@ -281,6 +262,11 @@ pub(super) fn read_unverified<F: DiskFile>(
         }
     }
     Ok(true)
+}
+
+/// Like [`read_unverified`], for a thread that may wait for the disk.
+pub(super) fn read_blocking<F: DiskFile>(body: &Body<F>, first: u32, buf: &mut [u8]) -> bool {
+    read_unverified(body, first, buf, ReadMode::MayBlock).unwrap_or(false)
 }
 
 /// Verifies blocks and returns their checksums. The error is the first block that does not match.

@@ -14,11 +14,11 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
 use super::chunk::{Body, Holes, State};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::evidence::{BadPart, Evidence};
 use super::layout::{BLOCK, data_at, index, small};
 use super::packed::Cause;
-use super::read::{ReadMode, matches, read_unverified};
+use super::read::{ReadMode, matches, read_blocking};
 use super::table::{HOLE, UNKNOWN, entry_of, sector_of};
 use super::write::write_sectors;
 
@@ -56,7 +56,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
-    pub fn repair_data(&self, id: ChunkId, first: u32, blocks: u32) -> Result<RepairData, StoreError> {
+    pub fn repair_data(&self, id: ChunkId, first: u32, blocks: u32) -> Result<RepairData> {
         let end = first.checked_add(blocks).filter(|end| *end <= self.config.chunk_size.blocks());
         let end = end.ok_or(StoreError::Invalid)?;
         let chunk = self.find(id)?;
@@ -67,11 +67,11 @@ impl<D: Disk> Store<D> {
             let end = end.min(body.table.extent()).max(first);
             let (mut buffer, used) = self.aligned_buffer(index(end - first) * BLOCK);
             let all = &mut buffer.as_mut()[used.clone()];
-            let whole = read_unverified(body, first, all, ReadMode::MayBlock).unwrap_or(false);
+            let whole = read_blocking(body, first, all);
             let mut kept = 0;
             for ((block, at), entry) in (first..end).zip((0..).step_by(BLOCK)).zip(&mut entries) {
                 let (own, bytes) = (body.table.get(block), &mut all[at..at + BLOCK]);
-                let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
+                let read = whole || read_blocking(body, block, bytes);
                 *entry = if read && matches(own, bytes).is_ok() { own } else { UNKNOWN };
                 if has_bytes(*entry) {
                     // Blocks move only after a hole or a corrupt block, so an intact range is sent without a copy.
@@ -101,16 +101,14 @@ impl<D: Disk> Store<D> {
         first: u32,
         supplied: &RepairData,
         insist: bool,
-    ) -> Result<RepairOutcome, StoreError> {
+    ) -> Result<RepairOutcome> {
         let blocks = small(supplied.entries.len());
         if first.checked_add(blocks).is_none_or(|end| end > self.config.chunk_size.blocks()) {
             return Err(StoreError::Invalid);
         }
         let good = good_blocks(id, first, supplied)?;
         let chunk = self.find(id)?;
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(&chunk, &mut state)?;
+        let mut state = self.lock_open(&chunk)?;
         let mut outcome = RepairOutcome::default();
         let Some(body) = &state.body else { return Ok(outcome) };
         let mut patches: Vec<Patch<'_>> = Vec::new();
@@ -142,7 +140,6 @@ impl<D: Disk> Store<D> {
         let seq = state.header.seq_synced;
         drop(state);
         if outcome.repaired > 0 {
-            self.counters.repaired_blocks.add(u64::from(outcome.repaired));
             let saved = evidence.first().zip(evidence.last());
             let saved = saved.map(|(first, last)| format!(", evidence {} to {}", first.number, last.number));
             log::warn!(
@@ -155,7 +152,7 @@ impl<D: Disk> Store<D> {
         Ok(outcome)
     }
 
-    fn apply_patches(&self, state: &mut State<D::File>, patches: &[Patch<'_>]) -> Result<(), StoreError> {
+    fn apply_patches(&self, state: &mut State<D::File>, patches: &[Patch<'_>]) -> Result<()> {
         if patches.is_empty() {
             return Ok(());
         }
@@ -195,7 +192,7 @@ fn damaged<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
         return None;
     }
     let mut bytes = vec![0; BLOCK];
-    if !read_unverified(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false) {
+    if !read_blocking(body, block, &mut bytes) {
         return Some(Vec::new());
     }
     matches(entry, &bytes).is_err().then_some(bytes)
@@ -215,7 +212,7 @@ pub(super) fn evidence_of<F>(
 
 /// Verifies the supplied data and returns the bytes of each block. `None` stands for a hole, or for a block that is
 /// corrupt on the other member too.
-fn good_blocks(id: ChunkId, first: u32, supplied: &RepairData) -> Result<Vec<Option<&[u8]>>, StoreError> {
+fn good_blocks(id: ChunkId, first: u32, supplied: &RepairData) -> Result<Vec<Option<&[u8]>>> {
     let mut data = supplied.data.as_chunks::<BLOCK>().0.iter().map(|block| &block[..]);
     let mut good = Vec::with_capacity(supplied.entries.len());
     for (block, entry) in (first..).zip(&supplied.entries) {

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Store;
 use super::chunk::{Chunk, Holes, Lifecycle, Shared, State};
-use super::error::{StoreError, is_resource_exhaustion};
+use super::error::{Result, StoreError, is_resource_exhaustion};
 use super::header::Header;
 use super::pack::Location;
 use super::resting::{Home, Resting};
@@ -114,25 +114,22 @@ fn can_rest<F>(state: &State<F>) -> bool {
 
 impl<D: Disk> Store<D> {
     /// Returns the replica, reading its header if it rests.
-    pub(super) fn find(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
+    pub(super) fn find(&self, id: ChunkId) -> Result<Shared<D::File>> {
         self.find_with(id, true, |home| self.read_resting(id, home))
     }
 
     /// Like [`Store::find`], but leaves an idle replica in the compact table of resting ones. Use the result only to read its state.
-    pub(super) fn peek(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
+    pub(super) fn peek(&self, id: ChunkId) -> Result<Shared<D::File>> {
         self.find_with(id, false, |home| self.read_resting(id, home))
     }
 
     /// Like [`Store::find`], but a replica with an unreadable header is returned as failed.
-    pub(super) fn find_to_remove(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
-        self.find_with(id, true, |home| match (self.read_resting(id, home), home) {
-            (Err(error), Home::Pack(location)) if !is_resource_exhaustion(&error) => {
-                Ok(Chunk::unreadable(id, Some(location)))
+    pub(super) fn find_to_remove(&self, id: ChunkId) -> Result<Shared<D::File>> {
+        self.find_with(id, true, |home| match self.read_resting(id, home) {
+            Err(error) if !is_resource_exhaustion(&error) => {
+                Ok(Chunk::unreadable(id, if let Home::Pack(location) = home { Some(location) } else { None }))
             }
-            (Err(error), Home::File { .. }) if !is_resource_exhaustion(&error) => {
-                Ok(Chunk::unreadable(id, None))
-            }
-            (read, _) => read,
+            read => read,
         })
     }
 
@@ -141,7 +138,7 @@ impl<D: Disk> Store<D> {
         id: ChunkId,
         wake: bool,
         read: impl FnOnce(Home) -> io::Result<Chunk<D::File>>,
-    ) -> Result<Shared<D::File>, StoreError> {
+    ) -> Result<Shared<D::File>> {
         if let Some(chunk) = self.replicas.active(id) {
             return Ok(chunk);
         }
@@ -279,11 +276,8 @@ impl<D: Disk> Store<D> {
         for shard in &self.replicas.0 {
             let entries = shard.read();
             let resting = entries.resting.from(ChunkId(0));
-            ids.extend(
-                resting
-                    .filter(|(_, home)| matches!(home, Home::Pack(at) if at.is_in(pack)))
-                    .map(|(id, _)| id),
-            );
+            let inside = resting.filter(|(_, home)| matches!(home, Home::Pack(at) if at.is_in(pack)));
+            ids.extend(inside.map(|(id, _)| id));
             let active: Vec<_> = entries.active.values().cloned().collect();
             drop(entries);
             let inside = |chunk: &&Shared<_>| chunk.read().location().is_some_and(|at| at.is_in(pack));

@@ -14,11 +14,10 @@ const SLACK: usize = 16;
 /// Where an idle replica's header is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Home {
+    /// Its newest record in a pack.
     Pack(Location),
     /// Its own file, whose header must match the fingerprint of the summary that was reported.
-    File {
-        fingerprint: u32,
-    },
+    File { fingerprint: u32 },
 }
 
 /// Pack numbers start at 1, so pack 0 stands for an own file.

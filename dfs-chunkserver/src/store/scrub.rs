@@ -16,13 +16,13 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
 use super::chunk::{Body, Lifecycle, Shared, State};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::evidence::{BadPart, Evidence};
 use super::file::ChunkFile;
 use super::header::{self, SlotContent};
 use super::layout::{BLOCK, SECTOR, SECTOR_ENTRIES, SLOTS, TABLE_AT, chunk_path, data_at, index, pack_path};
 use super::packed::Cause;
-use super::read::{ReadMode, matches, read_unverified};
+use super::read::{ReadMode, matches, read_blocking};
 use super::repair::evidence_of;
 use super::table::{HOLE, UNKNOWN};
 use super::write::write_sectors;
@@ -61,7 +61,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `NoChunk` if the file is gone. `Io` if it is entirely unreadable, or the replica has failed permanently.
-    pub fn scrub_head(&self, id: ChunkId) -> Result<Scrubbed, StoreError> {
+    pub fn scrub_head(&self, id: ChunkId) -> Result<Scrubbed> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         let Some(body) = &state.body else { return Ok(Scrubbed::default()) };
@@ -76,7 +76,7 @@ impl<D: Disk> Store<D> {
         Ok(scrubbed)
     }
 
-    fn bad_head(&self, state: &State<D::File>, body: &Body<D::File>) -> Result<BadHead, StoreError> {
+    fn bad_head(&self, state: &State<D::File>, body: &Body<D::File>) -> Result<BadHead> {
         let id = state.header.chunk;
         let mut bad = BadHead::default();
         if let Some(location) = state.location() {
@@ -92,11 +92,11 @@ impl<D: Disk> Store<D> {
             let bytes = read_or_none(&file, at, SECTOR);
             let decoded = bytes.as_deref().and_then(|bytes| bytes.try_into().ok());
             let decoded = decoded.map(|bytes| header::decode(bytes, self.label.cluster, id));
-            let newest = match decoded {
-                Some(SlotContent::Valid { slot_gen, .. }) => Some(slot_gen),
-                Some(SlotContent::Empty | SlotContent::Damaged) | None => None,
+            let is_current = match decoded {
+                Some(SlotContent::Valid { slot_gen, .. }) => !state.slots.is_lost(slot, slot_gen),
+                _ => false,
             };
-            if newest.is_none_or(|slot_gen| state.slots.is_lost(slot, slot_gen)) {
+            if !is_current {
                 bad.slots.push((slot, bytes.unwrap_or_default()));
             }
         }
@@ -121,10 +121,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Repeats the comparison with writers locked out, and rewrites the corrupt parts.
-    fn rewrite_head(&self, chunk: &Shared<D::File>) -> Result<u32, StoreError> {
-        let mut state = chunk.write();
-        state.usable()?;
-        self.open_body(chunk, &mut state)?;
+    fn rewrite_head(&self, chunk: &Shared<D::File>) -> Result<u32> {
+        let mut state = self.lock_open(chunk)?;
         let Some(body) = &state.body else { return Ok(0) };
         let bad = self.bad_head(&state, body)?;
         let mut evidence: Vec<Evidence> = Vec::with_capacity(bad.count());
@@ -155,7 +153,6 @@ impl<D: Disk> Store<D> {
             self.sync(chunk.id, seq)?;
         }
         self.sync(chunk.id, seq)?;
-        self.counters.rewritten.add(bad.count() as u64);
         Ok(super::layout::small(bad.count()))
     }
 
@@ -163,7 +160,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `NoChunk` if the file is gone. `Io` if its table is unreadable, or the replica has failed permanently.
-    pub fn scrub_blocks(&self, id: ChunkId, first: u32) -> Result<Scrubbed, StoreError> {
+    pub fn scrub_blocks(&self, id: ChunkId, first: u32) -> Result<Scrubbed> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         let mut scrubbed = Scrubbed::default();
@@ -200,11 +197,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Rewrites blocks that are corrupt on disk from the page cache, before it evicts their intact copies.
-    fn rewrite_blocks(
-        &self,
-        chunk: &Shared<D::File>,
-        blocks: Vec<(u32, Vec<u8>)>,
-    ) -> Result<u32, StoreError> {
+    fn rewrite_blocks(&self, chunk: &Shared<D::File>, blocks: Vec<(u32, Vec<u8>)>) -> Result<u32> {
         let mut rewritten = 0;
         let mut seq = None;
         for (block, on_disk) in blocks {
@@ -231,7 +224,6 @@ impl<D: Disk> Store<D> {
                 "rewrote a corrupt block from its intact copy in the page cache"
             );
         }
-        self.counters.rewritten.add(u64::from(rewritten));
         if let Some(seq) = seq {
             self.sync(chunk.id, seq)?;
         }
@@ -240,7 +232,7 @@ impl<D: Disk> Store<D> {
 
     /// Scrubs a replica once if a killed process may have hidden a failed sync of it. The kernel treats the pages of such a sync as
     /// clean, so no later sync would write them.
-    pub(super) fn rewrite_if_only_cached(&self, id: ChunkId) -> Result<(), StoreError> {
+    pub(super) fn rewrite_if_only_cached(&self, id: ChunkId) -> Result<()> {
         if std::mem::take(&mut self.find(id)?.write().may_be_only_cached) {
             let mut next = self.scrub_head(id)?.next;
             while let Some(first) = next {
@@ -251,11 +243,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Opens a replica's data for reads that bypass the page cache.
-    pub(super) fn data_past_cache(
-        &self,
-        id: ChunkId,
-        body: &Body<D::File>,
-    ) -> Result<ChunkFile<D::File>, StoreError> {
+    pub(super) fn data_past_cache(&self, id: ChunkId, body: &Body<D::File>) -> Result<ChunkFile<D::File>> {
         Ok(match body.file.view().map(|view| view.lock().data) {
             Some(data) => {
                 ChunkFile::packed(Some(Arc::new(self.open_past_cache(id, &pack_path(data.pack))?)), data)
@@ -264,7 +252,7 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    fn open_past_cache(&self, id: ChunkId, path: &str) -> Result<D::File, StoreError> {
+    fn open_past_cache(&self, id: ChunkId, path: &str) -> Result<D::File> {
         self.disk.open_past_cache(path).map_err(|err| match err.kind() {
             io::ErrorKind::NotFound => StoreError::NoChunk(id),
             _ => StoreError::Io { what: "cannot open a chunk", source: err },
@@ -275,7 +263,7 @@ impl<D: Disk> Store<D> {
 /// Reads a block through the page cache, and returns it if it matches its checksum.
 fn cached_if_intact<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
     let mut bytes = vec![0; BLOCK];
-    let read = read_unverified(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false);
+    let read = read_blocking(body, block, &mut bytes);
     (read && matches(body.table.get(block), &bytes).is_ok()).then_some(bytes)
 }
 

@@ -11,7 +11,7 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::file::ChunkFile;
 use super::header::Header;
 use super::layout::{BLOCK, data_at};
@@ -65,7 +65,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing, or the filesystem fails. Its contents are unchanged in any case.
-    pub fn share(&self, id: ChunkId, versions: &[ChunkId]) -> Result<(), StoreError> {
+    pub fn share(&self, id: ChunkId, versions: &[ChunkId]) -> Result<()> {
         let (file, table) = self.file_and_table(id).ok_or(StoreError::NoChunk(id))?;
         let ChunkFile::Own(file) = &*file else { return Ok(()) };
         let (mut own, mut moved) = (file.shared_ranges(), 0);
@@ -96,7 +96,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes blocks again with their verified contents. This needs no sync, because a crash leaves the same bytes either way.
-    fn rewrite(&self, id: ChunkId, blocks: &[u32]) -> Result<(), StoreError> {
+    fn rewrite(&self, id: ChunkId, blocks: &[u32]) -> Result<()> {
         let chunk = self.find(id)?;
         for &block in blocks {
             let state = chunk.write();

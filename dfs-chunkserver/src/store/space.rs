@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dfs_disk::{Disk, Space};
 use dfs_proto::units::RESERVE_PARTS;
 
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 
 /// A disk is short of space if less than this many reserves are free, which is 10 % of it.
 pub(crate) const SHORT_RESERVES: u64 = 2;
@@ -23,7 +23,7 @@ pub(crate) fn reserve_of(space: Space) -> u64 {
 
 impl SpaceBudget {
     /// Accounts for `bytes` that are about to be written, or returns `NoSpace`.
-    pub(super) fn take<D: Disk>(&self, disk: &D, bytes: u64) -> Result<(), StoreError> {
+    pub(super) fn take<D: Disk>(&self, disk: &D, bytes: u64) -> Result<()> {
         if bytes == 0 {
             return Ok(());
         }

@@ -12,7 +12,7 @@ use dfs_proto::planted;
 
 use super::Store;
 use super::chunk::{Lifecycle, Shared, State};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::file::ChunkFile;
 use super::layout::chunk_dir;
 
@@ -32,6 +32,23 @@ fn mark<F>(state: &State<F>) -> Mark {
     Mark { writes: state.writes, slot_gen: state.slots.slot_gen, version: state.slot_version }
 }
 
+fn finish_sync<F>(state: &mut State<F>, mark: Mark) {
+    if state.lifecycle == Lifecycle::Present {
+        state.named = true;
+        state.durable_version = state.durable_version.max(mark.version);
+        state.synced = state.synced.max(mark.writes);
+        state.slots.synced(mark.slot_gen);
+    }
+}
+
+impl<F> State<F> {
+    /// Records that a sync of the file has covered all its changes and headers.
+    pub(super) fn mark_synced(&mut self) {
+        self.synced = self.synced.max(self.writes);
+        self.slots.synced(self.slots.slot_gen);
+    }
+}
+
 /// A sync in progress: its header is written, but the file is not yet synced.
 struct Begun<F> {
     file: Arc<ChunkFile<F>>,
@@ -46,13 +63,13 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// `Io` the first time a sync fails, `Failed` ever after. `NoSpace` if a packed replica's header does not fit; the
     /// replica is intact and the sync can be repeated.
-    pub fn sync(&self, id: ChunkId, seq: Seq) -> Result<(), StoreError> {
+    pub fn sync(&self, id: ChunkId, seq: Seq) -> Result<()> {
         self.sync_one(id, Some(seq))
     }
 
     /// Syncs one chunk. Without `seq` the header is left unchanged, for a caller that writes one after the data is
     /// durable.
-    fn sync_one(&self, id: ChunkId, seq: Option<Seq>) -> Result<(), StoreError> {
+    fn sync_one(&self, id: ChunkId, seq: Option<Seq>) -> Result<()> {
         let chunk = self.find(id)?;
         let _one = chunk.syncing.lock();
         let Some(Begun { file, named, mark }) = self.begin_sync(&chunk, seq)? else { return Ok(()) };
@@ -64,13 +81,13 @@ impl<D: Disk> Store<D> {
             Ok(()) => {
                 // The kernel may have reported an error to another call on the same descriptor instead.
                 state.usable()?;
-                self.finish_sync(&mut state, mark);
+                finish_sync(&mut state, mark);
                 Ok(())
             }
             Err(err) => {
                 self.mark_suspect();
                 if planted!(SyncErrorForgotten) {
-                    self.finish_sync(&mut state, mark);
+                    finish_sync(&mut state, mark);
                     return Err(StoreError::Io { what: "cannot sync a chunk", source: err });
                 }
                 Err(self.fail(&mut state, "cannot sync a chunk", err))
@@ -86,11 +103,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes the header that belongs to the sync. Returns `None` if there is nothing to sync.
-    fn begin_sync(
-        &self,
-        chunk: &Shared<D::File>,
-        seq: Option<Seq>,
-    ) -> Result<Option<Begun<D::File>>, StoreError> {
+    fn begin_sync(&self, chunk: &Shared<D::File>, seq: Option<Seq>) -> Result<Option<Begun<D::File>>> {
         let mut state = chunk.write();
         state.usable()?;
         if state.lifecycle == Lifecycle::Uncreated {
@@ -109,7 +122,7 @@ impl<D: Disk> Store<D> {
             return Ok(None);
         }
         self.open_body(chunk, &mut state)?;
-        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(None) };
+        let Some(file) = state.file() else { return Ok(None) };
         if state.packed.is_some() && state.unwritten.is_some() {
             self.header_to_file(&mut state)?;
         }
@@ -130,33 +143,18 @@ impl<D: Disk> Store<D> {
         Ok(Some(Begun { file, named: state.named, mark: mark(&state) }))
     }
 
-    fn finish_sync(&self, state: &mut State<D::File>, mark: Mark) {
-        if state.lifecycle != Lifecycle::Present {
-            return;
-        }
-        state.named = true;
-        state.durable_version = state.durable_version.max(mark.version);
-        self.covered(state, mark.writes, mark.slot_gen);
-    }
-
-    /// Records that a sync of the file covered all changes up to `writes` and all headers up to `slot_gen`.
-    pub(super) fn covered(&self, state: &mut State<D::File>, writes: u64, slot_gen: u64) {
-        state.synced = state.synced.max(writes);
-        state.slots.synced(slot_gen);
-    }
-
     /// Runs [`Store::sync`] for many chunks, and returns the results in the same order. A large batch costs one sync of
     /// the disk.
-    pub fn sync_many(&self, chunks: &[(ChunkId, Seq)]) -> Vec<Result<(), StoreError>> {
+    pub fn sync_many(&self, chunks: &[(ChunkId, Seq)]) -> Vec<Result<()>> {
         self.sync_each(&chunks.iter().map(|&(id, seq)| (id, Some(seq))).collect::<Vec<_>>())
     }
 
-    pub(super) fn sync_each(&self, chunks: &[(ChunkId, Option<Seq>)]) -> Vec<Result<(), StoreError>> {
+    pub(super) fn sync_each(&self, chunks: &[(ChunkId, Option<Seq>)]) -> Vec<Result<()>> {
         let own = chunks.iter().filter(|(id, _)| self.location_of(*id).is_none()).count();
         if own < BATCH_MIN && chunks.len() - own <= 1 {
             return chunks.iter().map(|(id, seq)| self.sync_one(*id, *seq)).collect();
         }
-        let begun: Vec<Result<_, StoreError>> = chunks
+        let begun: Vec<Result<_>> = chunks
             .iter()
             .map(|(id, seq)| {
                 let chunk = self.find(*id)?;
@@ -191,19 +189,14 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    fn end_batch(
-        &self,
-        chunk: &Shared<D::File>,
-        mark: Mark,
-        synced: &io::Result<()>,
-    ) -> Result<(), StoreError> {
+    fn end_batch(&self, chunk: &Shared<D::File>, mark: Mark, synced: &io::Result<()>) -> Result<()> {
         // Waits for a concurrent sync of this file, because the kernel may report the error to that one.
         let _one = chunk.syncing.lock();
         let mut state = chunk.write();
         state.usable()?;
         match synced {
             Ok(()) => {
-                self.finish_sync(&mut state, mark);
+                finish_sync(&mut state, mark);
                 Ok(())
             }
             Err(err) => Err(self.fail(&mut state, "cannot sync the disk", copy(err))),
@@ -211,7 +204,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Syncs all own files that are open and unsynced, so that they can be closed.
-    pub(super) fn sync_open_files(&self) -> Result<(), StoreError> {
+    pub(super) fn sync_open_files(&self) -> Result<()> {
         let mut dirty = Vec::new();
         for chunk in self.open.all() {
             let state = chunk.read();

@@ -31,6 +31,13 @@ pub(super) struct Table {
 }
 
 impl Table {
+    /// Builds a table from one entry for each block.
+    pub(super) fn of(entries: &[u32]) -> Table {
+        let mut table = Table::default();
+        (0..).zip(entries).for_each(|(block, entry)| table.set(block, *entry));
+        table
+    }
+
     /// Returns the length of the table of a file whose length covers `blocks` data blocks.
     pub(super) fn bytes_for(blocks: u32) -> usize {
         index(blocks).div_ceil(SECTOR_ENTRIES) * SECTOR

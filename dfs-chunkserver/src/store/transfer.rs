@@ -13,8 +13,8 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Chunk, Lifecycle, Stream};
-use super::error::StoreError;
+use super::chunk::{Body, Chunk, Lifecycle};
+use super::error::{Result, StoreError};
 use super::file::ChunkFile;
 use super::finalized::erase_outdated_digest;
 use super::header::{Header, Slots};
@@ -62,12 +62,6 @@ impl Exported {
         let blocks = (0..).zip(&self.entries).skip(index(offset / BLOCK_SIZE));
         blocks.filter(|(_, entry)| **entry != HOLE).map(|(block, _)| block * BLOCK_SIZE).next()
     }
-
-    fn table(&self) -> Table {
-        let mut table = Table::default();
-        (0..).zip(&self.entries).for_each(|(block, entry)| table.set(block, *entry));
-        table
-    }
 }
 
 fn staged_path(id: ChunkId) -> String {
@@ -88,7 +82,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica has no file, is unreadable or may be outdated, or if it is packed and corrupt.
-    pub fn export(&self, id: ChunkId) -> Result<Exported, StoreError> {
+    pub fn export(&self, id: ChunkId) -> Result<Exported> {
         if self.may_be_outdated(id) {
             return Err(StoreError::Invalid);
         }
@@ -124,7 +118,7 @@ impl<D: Disk> Store<D> {
         replica: &Exported,
         seed: Option<ChunkId>,
         runs: impl Iterator<Item = (u32, &'a [u8])>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let (id, cannot) = (replica.chunk(), StoreError::full_or_io("cannot write a replica's copy"));
         let known = self.staged.lock().get(&id).cloned();
         let mut runs = runs.peekable();
@@ -172,7 +166,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `Exists` if the chunk has another replica here. After any error, the caller must call [`Store::evict`].
-    pub fn import(&self, replica: &Exported) -> Result<(), StoreError> {
+    pub fn import(&self, replica: &Exported) -> Result<()> {
         let id = replica.chunk();
         if self.contains(id) {
             return Err(StoreError::Exists(id));
@@ -188,7 +182,7 @@ impl<D: Disk> Store<D> {
         imported
     }
 
-    fn import_packed(&self, replica: &Exported, data: &[u8]) -> Result<(), StoreError> {
+    fn import_packed(&self, replica: &Exported, data: &[u8]) -> Result<()> {
         let id = replica.chunk();
         self.space_budget.take(&self.disk, replica.bytes())?;
         self.create(replica.header.clone())?;
@@ -196,7 +190,7 @@ impl<D: Disk> Store<D> {
         let mut state = chunk.write();
         self.create_file(&chunk, &mut state, true)?;
         let body = state.body.as_mut().ok_or(StoreError::NoChunk(id))?;
-        body.table = replica.table();
+        body.table = Table::of(&replica.entries);
         write_blocks(&*body.file, &body.table, data).map_err(StoreError::io("cannot copy a packed chunk"))?;
         state.writes += 1;
         self.commit(&mut state, Cause::Import)?;
@@ -204,15 +198,14 @@ impl<D: Disk> Store<D> {
         self.sync(id, replica.header.seq_synced)
     }
 
-    fn import_file(&self, replica: &Exported) -> Result<(), StoreError> {
+    fn import_file(&self, replica: &Exported) -> Result<()> {
         let (id, blocks) = (replica.chunk(), small(replica.entries.len()));
         let cannot = StoreError::full_or_io("cannot complete a replica's copy");
         let file = self.staged.lock().remove(&id).ok_or(StoreError::NoChunk(id))?;
         let header = Header { written_s: 0, ..replica.header.clone() };
         let chunk = Chunk::new(header, Lifecycle::Present, Slots::NONE, blocks);
         let mut state = chunk.write();
-        state.body =
-            Some(Body { file: Arc::clone(&file), table: replica.table(), stream: Stream::default() });
+        state.body = Some(Body::new(Arc::clone(&file), Table::of(&replica.entries)));
         self.write_initial_head(&mut state, &file)
             .and_then(|()| file.set_len(data_at(blocks)))
             .map_err(&cannot)?;
@@ -236,7 +229,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica may still be there after a power cut.
-    pub fn evict(&self, id: ChunkId, trashed_s: Option<u64>) -> Result<(), StoreError> {
+    pub fn evict(&self, id: ChunkId, trashed_s: Option<u64>) -> Result<()> {
         self.unstage(id);
         match trashed_s.map_or_else(|| self.discard(id), |now_s| self.trash(id, now_s)) {
             Ok(()) | Err(StoreError::NoChunk(_)) => self.sync_removal(id),

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::Store;
 use super::chunk::{Lifecycle, blocks_of_len};
-use super::error::StoreError;
+use super::error::{Result, StoreError};
 use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::recover::make_strays;
 use super::space::reserve_of;
@@ -64,7 +64,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or cannot be moved. In the second case it stays.
-    pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
+    pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<()> {
         let name = self.new_name(now_s, id);
         let blocks = self.remove_replica(id, &format!("{TRASH}/{name}"), true)?.unwrap_or(0);
         self.trash.bytes.fetch_add(own_bytes(&self.disk, &name, blocks), Ordering::Relaxed);
@@ -76,7 +76,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing or cannot be moved. In the second case it stays. A file that was moved but not
     /// unlinked is removed with the trash.
-    pub fn discard(&self, id: ChunkId) -> Result<(), StoreError> {
+    pub fn discard(&self, id: ChunkId) -> Result<()> {
         let name = format!("{TRASH}/{}", self.new_name(0, id));
         if self.remove_replica(id, &name, false)?.is_none() {
             return Ok(());
@@ -90,7 +90,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or cannot be moved. In the second case it stays.
-    pub fn quarantine(&self, id: ChunkId) -> Result<(), StoreError> {
+    pub fn quarantine(&self, id: ChunkId) -> Result<()> {
         let name = format!("{STRAYS}/{}", self.new_name(0, id));
         make_strays(&self.disk).map_err(StoreError::io("cannot create a directory"))?;
         let chunk = self.find_to_remove(id)?;
@@ -102,10 +102,7 @@ impl<D: Disk> Store<D> {
         }
         drop(state);
         self.remove_replica(id, &name, true)?;
-        self.packs
-            .sync()
-            .inspect_err(|_| self.mark_suspect())
-            .map_err(StoreError::io("cannot sync a pack"))?;
+        self.sync_packs()?;
         log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
         self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
@@ -128,7 +125,7 @@ impl<D: Disk> Store<D> {
 
     /// Removes a replica, and moves its own file to `to`. Returns the file's block count, or `None` if it had no own
     /// file, as after an aborted backfill that wrote nothing.
-    fn remove_replica(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
+    fn remove_replica(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>> {
         let chunk = self.find_to_remove(id)?;
         let _one = chunk.syncing.lock();
         let mut state = chunk.write();
@@ -136,9 +133,8 @@ impl<D: Disk> Store<D> {
             return Err(StoreError::NoChunk(id));
         }
         if let Some(location) = state.location() {
-            self.packs
-                .delete(id, location, keep)
-                .map_err(StoreError::full_or_io("cannot delete a packed chunk"))?;
+            let deleted = self.packs.delete(id, location, keep);
+            deleted.map_err(StoreError::full_or_io("cannot delete a packed chunk"))?;
         }
         let mut moved = state.packed.take().is_none() && state.lifecycle != Lifecycle::Uncreated;
         if moved {
@@ -171,7 +167,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// The first failure. The remaining files are left for the next call.
-    pub fn empty_trash(&self, mark: u64) -> Result<u64, StoreError> {
+    pub fn empty_trash(&self, mark: u64) -> Result<u64> {
         let Some(_emptying) = self.trash.emptying.try_lock() else { return Ok(0) };
         // The moves must be durable first, or a power cut could bring an unlinked file back under its old name.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
@@ -179,9 +175,8 @@ impl<D: Disk> Store<D> {
         for entry in self.disk.list(TRASH).map_err(StoreError::io("cannot list the trash"))? {
             if trash_number(&entry.name).is_some_and(|number| number < mark) {
                 let data = trashed_bytes(&self.disk, &entry);
-                self.disk
-                    .remove(&format!("{TRASH}/{}", entry.name))
-                    .map_err(StoreError::io("cannot unlink a chunk"))?;
+                let path = format!("{TRASH}/{}", entry.name);
+                self.disk.remove(&path).map_err(StoreError::io("cannot unlink a chunk"))?;
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
                 let _ = self.trash.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
                 unlinked += 1;
@@ -197,7 +192,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the filesystem cannot report it.
-    pub fn space(&self) -> Result<StoreSpace, StoreError> {
+    pub fn space(&self) -> Result<StoreSpace> {
         let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
         self.disk.refresh(space);
         let Space { total, free } = space;
@@ -214,12 +209,12 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If a sync fails.
-    pub fn sync_removal(&self, id: ChunkId) -> Result<(), StoreError> {
+    pub fn sync_removal(&self, id: ChunkId) -> Result<()> {
         self.sync_moves(id).map_err(StoreError::io("cannot sync a chunk directory"))?;
         let deferred = self.packs.sync_deferred();
         self.check_packs();
         deferred.map_err(StoreError::full_or_io("cannot sync a pack"))?;
-        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))
+        self.sync_packs()
     }
 
     /// Makes the removal of files from a chunk's directory durable.

@@ -16,14 +16,14 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
 use super::chunk::{Body, Holes, Lifecycle, Packed, Shared, State, Stream};
-use super::error::{Damage, StoreError};
+use super::error::{Damage, Result, StoreError};
 use super::file::ChunkFile;
 use super::header::{self, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, data_at};
 use super::pack::Data;
 use super::packed::Cause;
 use super::pieces::{Piece, Write};
-use super::read::{ReadMode, matches, read_unverified};
+use super::read::{ReadMode, matches, read_blocking};
 use super::space::reserve_of;
 use super::table::{HOLE, Table, entry_of, sector_of};
 
@@ -50,13 +50,11 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `BadChecksum`, `Invalid`, `Corrupt` and `NoSpace` change nothing. `Io` means that the replica has failed.
-    pub fn write(&self, id: ChunkId, write: &Write<'_>) -> Result<(), StoreError> {
+    pub fn write(&self, id: ChunkId, write: &Write<'_>) -> Result<()> {
         let pieces = write.pieces(id, self.config.chunk_size.bytes())?;
         let chunk = self.find(id)?;
         {
-            let mut state = chunk.write();
-            state.usable()?;
-            self.open_body(&chunk, &mut state)?;
+            let mut state = self.lock_open(&chunk)?;
             let end = write.ranges.iter().map(|range| range.end()).max().unwrap_or(0);
             self.unpack_for(&mut state, end)?;
             // Updated first, because a new file's header is written together with its first data.
@@ -75,12 +73,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    fn apply(
-        &self,
-        chunk: &Shared<D::File>,
-        state: &mut State<D::File>,
-        pieces: &[Piece<'_>],
-    ) -> Result<(), StoreError> {
+    fn apply(&self, chunk: &Shared<D::File>, state: &mut State<D::File>, pieces: &[Piece<'_>]) -> Result<()> {
         let old = state.body.as_ref();
         let merged = self.merge(chunk.id, old, pieces)?;
         let (new, overwritten) = count(old.map(|body| &body.table), pieces);
@@ -133,7 +126,7 @@ impl<D: Disk> Store<D> {
 
     /// Refuses an overwrite that would take new blocks from the last half of the reserve. Running out of space in the middle of
     /// it would fail the replica.
-    fn check_space_to_overwrite(&self, body: &Body<D::File>, blocks: u32) -> Result<(), StoreError> {
+    fn check_space_to_overwrite(&self, body: &Body<D::File>, blocks: u32) -> Result<()> {
         let (ChunkFile::Own(file), Traits { reflinks: true, is_btrfs, .. }) = (&*body.file, self.traits())
         else {
             return Ok(());
@@ -155,13 +148,12 @@ impl<D: Disk> Store<D> {
         chunk: ChunkId,
         body: Option<&Body<D::File>>,
         pieces: &[Piece<'_>],
-    ) -> Result<Vec<Merged>, StoreError> {
+    ) -> Result<Vec<Merged>> {
         let mut merged: Vec<Merged> = Vec::new();
         for piece in pieces {
             let Piece::Part { block, start, bytes } = *piece else { continue };
             if merged.last().is_none_or(|last| last.block != block) {
                 merged.push(Merged { block, bytes: self.old_block(chunk, body, block)? });
-                self.counters.merges.add(1);
             }
             if let Some(last) = merged.last_mut() {
                 last.bytes[start..start + bytes.len()].copy_from_slice(bytes);
@@ -176,10 +168,10 @@ impl<D: Disk> Store<D> {
         chunk: ChunkId,
         body: Option<&Body<D::File>>,
         block: u32,
-    ) -> Result<Box<[u8; BLOCK]>, StoreError> {
+    ) -> Result<Box<[u8; BLOCK]>> {
         let mut bytes = Box::new([0; BLOCK]);
         let Some(body) = body else { return Ok(bytes) };
-        let damage = if !read_unverified(body, block, &mut bytes[..], ReadMode::MayBlock)? {
+        let damage = if !read_blocking(body, block, &mut bytes[..]) {
             Damage::Unreadable
         } else if matches(body.table.get(block), &bytes[..]).is_err() && !planted!(MergeUnverified) {
             Damage::Checksum
@@ -201,21 +193,18 @@ impl<D: Disk> Store<D> {
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
         packed: bool,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let file = if packed {
             state.packed = Some(Packed::default());
             ChunkFile::packed(None, Data::default())
         } else {
-            let created = self
-                .index
-                .before_create(&self.packs, chunk.id)
-                .and_then(|()| self.disk.open(&chunk_path(chunk.id), Open::New));
+            let prepared = self.index.before_create(&self.packs, chunk.id);
+            let created = prepared.and_then(|()| self.disk.open(&chunk_path(chunk.id), Open::New));
             ChunkFile::Own(created.map_err(StoreError::full_or_io("cannot create a chunk"))?)
         };
-        state.body = Some(Body { file: Arc::new(file), table: Table::default(), stream: Stream::default() });
+        state.body = Some(Body::new(Arc::new(file), Table::default()));
         state.lifecycle = Lifecycle::Present;
         state.named = false;
-        self.counters.chunks_created.add(1);
         self.open.add(chunk);
         Ok(())
     }
@@ -363,11 +352,7 @@ fn count(table: Option<&Table>, pieces: &[Piece<'_>]) -> (u32, u32) {
 /// Preallocates the space whose lack could not be rolled back in the middle of a write:
 /// - new table sectors, which are written after the data;
 /// - new blocks, if the write also overwrites existing ones.
-fn preallocate_for_write<F: DiskFile>(
-    body: &Body<F>,
-    pieces: &[Piece<'_>],
-    overwrites: bool,
-) -> Result<(), StoreError> {
+fn preallocate_for_write<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: bool) -> Result<()> {
     let page = u64::from(BLOCK_SIZE);
     let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
     let pages = |table_bytes: usize| (TABLE_AT + table_bytes as u64).next_multiple_of(page);
@@ -392,7 +377,7 @@ fn preallocate_for_write<F: DiskFile>(
 }
 
 /// Preallocates a range. Reports only a full disk: the write itself meets any other error.
-fn try_preallocate<F: DiskFile>(file: &F, offset: u64, len: u64) -> Result<(), StoreError> {
+fn try_preallocate<F: DiskFile>(file: &F, offset: u64, len: u64) -> Result<()> {
     match file.allocate(offset, len) {
         Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(StoreError::NoSpace),
         Ok(()) | Err(_) => Ok(()),
@@ -484,7 +469,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// `NoSpace` if it needs space.
-    pub fn overwrites(&self, id: ChunkId, ranges: &[Range]) -> Result<(), StoreError> {
+    pub fn overwrites(&self, id: ChunkId, ranges: &[Range]) -> Result<()> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         let table = state.body.as_ref().map(|body| &body.table);
@@ -501,7 +486,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing, or the truncation fails. The call may be repeated.
-    pub fn trim(&self, id: ChunkId) -> Result<(), StoreError> {
+    pub fn trim(&self, id: ChunkId) -> Result<()> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
         // A full chunk has no preallocation beyond its end.

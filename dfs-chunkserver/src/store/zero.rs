@@ -15,7 +15,7 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
 use super::chunk::{Body, Holes, Lifecycle, Shared, State};
-use super::error::StoreError;
+use super::error::Result;
 use super::layout::{BLOCK, chunk_dir, data_at, index};
 use super::pack::is_full;
 use super::table::{HOLE, entry_of, sector_of};
@@ -31,7 +31,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// `Corrupt` if a partial block at either end is corrupt and must be repaired first. `Io` if the replica has failed
     /// permanently.
-    pub fn zero(&self, id: ChunkId, from: u32, to: u32, epoch: SizeEpoch) -> Result<bool, StoreError> {
+    pub fn zero(&self, id: ChunkId, from: u32, to: u32, epoch: SizeEpoch) -> Result<bool> {
         let to = to.min(self.config.chunk_size.bytes());
         let chunk = self.find(id)?;
         let _one = chunk.syncing.lock();
@@ -65,7 +65,7 @@ impl<D: Disk> Store<D> {
         state: &mut State<D::File>,
         from: u32,
         to: u32,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         self.before_data_change(state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         let mut merged = Vec::new();
@@ -95,8 +95,7 @@ impl<D: Disk> Store<D> {
         if let Err(err) = written.and(moved).and_then(|()| self.sync_file(&body.file)) {
             return Err(self.fail(state, "cannot zero a truncated range", err));
         }
-        let (writes, slot_gen) = (state.writes, state.slots.slot_gen);
-        self.covered(state, writes, slot_gen);
+        state.mark_synced();
         if !holes.is_empty() {
             // The table must be durable first, so that a power cut cannot leave checksums without their data.
             self.punch_holes(state, holes)?;
@@ -105,7 +104,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Punches the new holes in the file. Durable with the next sync.
-    fn punch_holes(&self, state: &mut State<D::File>, holes: Range<u32>) -> Result<(), StoreError> {
+    fn punch_holes(&self, state: &mut State<D::File>, holes: Range<u32>) -> Result<()> {
         let Some(body) = &state.body else { return Ok(()) };
         if let Err(err) = punch(&*body.file, holes) {
             return Err(self.fail(state, "cannot punch a hole", err));
@@ -119,7 +118,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Ensures that the file has durable zeros wherever the table has holes.
-    pub(super) fn clean_holes(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+    pub(super) fn clean_holes(&self, state: &mut State<D::File>) -> Result<()> {
         // A record is never partly written.
         let (Some(body), None) = (&state.body, state.packed) else { return Ok(()) };
         let dirty = match state.holes {

@@ -294,7 +294,11 @@ impl World {
                 continue;
             };
             let listed = opened.replicas.iter().find(|listed| listed.chunk == *chunk).unwrap();
-            assert_eq!(listed.info(LABEL.disk), header.info(LABEL.disk), "{what}: the index is stale");
+            let inventoried = |it: &Header| {
+                let digest = (!it.open).then_some(it.digest);
+                (it.chunk, it.version, it.config, it.open_num, it.learner, digest, it.ino, it.index)
+            };
+            assert_eq!(inventoried(listed), inventoried(&header), "{what}: the index is stale");
             let least =
                 if power { oracle.durable_version } else { oracle.version - u32::from(!oracle.acked) };
             assert!(

@@ -100,7 +100,8 @@ fn counters_only_increase_and_survive_a_power_cut() {
             max_meta_index: LogIndex(10),
         })
         .unwrap();
-    assert_eq!(store.next_hb_ctr().unwrap(), first + 1);
+    store.begin(0).unwrap();
+    assert_eq!(store.hb_ctr(), first + 1);
     drop(store);
     disk.power_cut();
     let (store, opened) = open(&disk, small());

@@ -20,7 +20,7 @@ mod part;
 mod pipeline;
 
 use bytes::Bytes;
-use dfs_proto::chunk::{ForwardMeta, ForwardSyncChunk, Member};
+use dfs_proto::chunk::{ForwardMeta, Member};
 use dfs_proto::control::{AddLearner, LearnerReady};
 use dfs_proto::ids::{ChunkId, SessionId};
 use dfs_proto::planted;
@@ -29,7 +29,7 @@ use dfs_proto::units::Micros;
 
 use super::FINALIZED;
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, PeerReply, Reply};
 use crate::core::replica::backfill::{AfterReply, Backfill};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::{PrimaryState, Waiting};
@@ -45,14 +45,9 @@ impl Core {
         now: Micros,
         call: CallToken,
         body: &AddLearner,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Err(status) = self.admit_learner(now, body) {
-            return refuse(call, status, out);
-        }
-        let Some(replica) = self.replicas.get_mut(&body.chunk) else {
-            return refuse(call, Status::NoChunk, out);
-        };
+    ) -> Result<(), Status> {
+        self.admit_learner(now, body)?;
+        let replica = self.replicas.get_mut(&body.chunk).ok_or(Status::NoChunk)?;
         let seq = replica.applied.highest();
         let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
         let is_full = primary.backfills.len() >= LEARNERS_MAX;
@@ -61,18 +56,19 @@ impl Core {
                 // The master has repeated its request, so its earlier reply to the report no longer holds.
                 if backfill.is_reported() {
                     backfill.mark_ready();
-                    self.report_learner(now, body.chunk, out);
+                    self.report_learner(now, body.chunk);
                 } else {
                     if body.lane.is_none() {
                         backfill.widen();
                     }
                     let id = backfill.id(body.chunk);
-                    self.bypass_stalled_upstream(now, id, out);
+                    self.bypass_stalled_upstream(now, id);
                 }
-                return send_reply(call, Reply::Done, out);
+                self.work.reply(call, Reply::Done);
+                return Ok(());
             }
-            Some(_) => return refuse(call, Status::Busy, out),
-            None if is_full => return refuse(call, Status::Busy, out),
+            Some(_) => return Err(Status::Busy),
+            None if is_full => return Err(Status::Busy),
             None => {}
         }
         let attempt = self.work.number();
@@ -84,8 +80,9 @@ impl Core {
         let seed = body.seed.filter(|_| replica.has_file && body.lane.is_none());
         let session = SessionId(seed.map_or(0, |seed| seed.0));
         let meta = ForwardMeta { create: vec![body.learner], done, session, ..meta };
-        self.work.forward(body.learner, work, meta, Bytes::new(), out);
-        send_reply(call, Reply::Done, out);
+        self.work.forward(body.learner, work, meta, Bytes::new());
+        self.work.reply(call, Reply::Done);
+        Ok(())
     }
 
     fn admit_learner(&mut self, now: Micros, body: &AddLearner) -> Result<(), Status> {
@@ -100,24 +97,18 @@ impl Core {
     }
 
     /// Handles a learner's reply, or its timeout.
-    pub(crate) fn backfill_replied(
-        &mut self,
-        now: Micros,
-        id: BackfillId,
-        reply: &PeerReply,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Some(part) = id.part {
-            return self.part_replied(now, id, part, reply, out);
+    pub(crate) fn backfill_replied(&mut self, now: Micros, id: BackfillId, reply: &PeerReply) {
+        if id.part.is_some() {
+            return self.part_replied(now, id, reply);
         }
         let Some(backfill) = self.backfill_of(id) else { return };
         match backfill.record_reply(reply) {
             AfterReply::Wait => {}
-            AfterReply::Fail => self.fail_backfill(now, id, out),
-            AfterReply::Copy => self.start_copying(now, id, out),
-            AfterReply::RetrySync => self.sync_learner(id, false, out),
-            AfterReply::Promote => self.promote_next(now, id.chunk, out),
-            AfterReply::Compare => self.compare(now, id, out),
+            AfterReply::Fail => self.fail_backfill(now, id),
+            AfterReply::Copy => self.start_copying(now, id),
+            AfterReply::RetrySync => self.sync_learner(id, false),
+            AfterReply::Promote => self.promote_next(id.chunk),
+            AfterReply::Compare => self.compare(now, id),
         }
     }
 
@@ -126,84 +117,54 @@ impl Core {
         self.find_backfill(id.chunk, |backfill| backfill.has_id(id))
     }
 
-    fn find_backfill(
-        &mut self,
-        chunk: ChunkId,
-        matches: impl Fn(&Backfill) -> bool,
-    ) -> Option<&mut Backfill> {
-        self.replicas
-            .get_mut(&chunk)?
-            .primary
-            .as_mut()?
-            .backfills
-            .iter_mut()
-            .find(|backfill| matches(backfill))
+    fn find_backfill(&mut self, chunk: ChunkId, fits: impl Fn(&Backfill) -> bool) -> Option<&mut Backfill> {
+        self.replicas.primary(chunk)?.backfills.iter_mut().find(|backfill| fits(backfill))
     }
 
-    fn start_copying(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
+    fn start_copying(&mut self, now: Micros, id: BackfillId) {
         let chunk_size = self.node.chunk_size();
         let has_file = self.replicas.get(&id.chunk).is_some_and(|replica| replica.has_file);
         let Some(backfill) = self.backfill_of(id) else { return };
         backfill.start_copying(if !has_file || planted!(LearnerUnfilled) { chunk_size } else { 0 });
-        self.advance_backfills(now, id.chunk, out);
+        self.advance_backfills(now, id.chunk);
     }
 
     /// Starts the final comparison of a synced learner, unless another one is being promoted.
-    fn promote_next(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn promote_next(&mut self, chunk: ChunkId) {
         if self.find_backfill(chunk, |backfill| backfill.mandatory().is_some()).is_some() {
             return;
         }
         let Some(backfill) = self.find_backfill(chunk, Backfill::is_synced) else { return };
         backfill.start_locking();
         let id = backfill.id(chunk);
-        self.lock_for_backfill(now, id, Blocks::all(), out);
+        self.lock_for_backfill(id, Blocks::all());
     }
 
-    fn lock_for_backfill(&mut self, now: Micros, id: BackfillId, blocks: Blocks, out: &mut Vec<Effect>) {
-        let Some(primary) = self.replicas.get_mut(&id.chunk).and_then(|replica| replica.primary.as_mut())
-        else {
-            return;
-        };
+    fn lock_for_backfill(&mut self, id: BackfillId, blocks: Blocks) {
+        let Some(primary) = self.replicas.primary(id.chunk) else { return };
         if primary.must_wait(&blocks) {
             primary.queue.push_back(Waiting::Backfill { blocks, id });
         } else {
-            self.backfill_locked(now, id, blocks, out);
+            self.backfill_locked(id, blocks);
         }
     }
 
     /// Continues a backfill that has acquired its block lock.
-    pub(crate) fn backfill_locked(
-        &mut self,
-        _now: Micros,
-        id: BackfillId,
-        blocks: Blocks,
-        out: &mut Vec<Effect>,
-    ) {
-        if id.part.is_some() {
-            return self.part_locked(id, blocks, out);
-        }
-
-        self.start_comparing(id, out);
+    pub(crate) fn backfill_locked(&mut self, id: BackfillId, blocks: Blocks) {
+        if id.part.is_some() { self.part_locked(id, blocks) } else { self.start_comparing(id) }
     }
 
-    fn sync_learner(&mut self, id: BackfillId, digest: bool, out: &mut Vec<Effect>) {
+    fn sync_learner(&mut self, id: BackfillId, digest: bool) {
         let chunk = id.chunk;
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(backfill) = replica.backfill(id) else { return };
-        let request = ForwardSyncChunk {
-            chunk,
-            version: replica.version,
-            config: replica.config,
-            seq: replica.applied.highest(),
-            committed: replica.committed,
-            to: backfill.learner().boot,
-        };
+        let request = replica.sync_request(backfill.learner().boot);
         let work = PeerWork::Backfill(backfill.id(chunk));
-        self.work.sync(backfill.learner(), work, vec![request], digest, out);
+        self.work.sync(backfill.learner(), work, vec![request], digest);
     }
 
     /// Sends the op table and requests both digests. No write is in flight.
-    fn start_comparing(&mut self, id: BackfillId, out: &mut Vec<Effect>) {
+    fn start_comparing(&mut self, id: BackfillId) {
         let chunk = id.chunk;
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let records = replica.ops.records();
@@ -215,43 +176,37 @@ impl Core {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         for record in records {
             let meta = ForwardMeta { create: vec![learner], ..base_forward(&replica, Some(record)) };
-            self.work.forward(learner, PeerWork::Backfill(id), meta, Bytes::new(), out);
+            self.work.forward(learner, PeerWork::Backfill(id), meta, Bytes::new());
         }
-        self.work.disk(replica.disk, DiskWork::BackfillDigest(id), DiskOp::Digest { chunk }, out);
-        self.sync_learner(id, true, out);
+        self.work.disk(replica.disk, DiskWork::BackfillDigest(id), DiskOp::Digest { chunk });
+        self.sync_learner(id, true);
     }
 
     /// Handles the primary's own digest.
-    pub(crate) fn backfill_digest(
-        &mut self,
-        now: Micros,
-        id: BackfillId,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn backfill_digest(&mut self, now: Micros, id: BackfillId, done: &DiskDone) {
         let Some(backfill) = self.backfill_of(id) else { return };
         match done {
-            DiskDone::Digest(digest) if backfill.record_own_digest(*digest) => self.compare(now, id, out),
-            _ => self.fail_backfill(now, id, out),
+            DiskDone::Digest(digest) if backfill.record_own_digest(*digest) => self.compare(now, id),
+            _ => self.fail_backfill(now, id),
         }
     }
 
-    fn compare(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
+    fn compare(&mut self, now: Micros, id: BackfillId) {
         let chunk = id.chunk;
         let Some(backfill) = self.backfill_of(id) else { return };
         let Some(is_equal) = backfill.digests_match() else { return };
         if !is_equal && !planted!(LearnerUnfilled) {
-            return self.fail_backfill(now, id, out);
+            return self.fail_backfill(now, id);
         }
         backfill.mark_ready();
-        self.report_learner(now, chunk, out);
-        self.advance(now, chunk, out);
+        self.report_learner(now, chunk);
+        self.advance(now, chunk);
     }
 
-    fn report_learner(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn report_learner(&mut self, now: Micros, chunk: ChunkId) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(learner) = replica.reported_learner() else { return };
-        out.push(Effect::LearnerReady(ready(&replica, learner, true)));
+        self.work.emit(Effect::LearnerReady(ready(&replica, learner, true)));
         self.remind_later(now, chunk);
     }
 
@@ -264,20 +219,14 @@ impl Core {
     }
 
     /// Repeats the report of a ready learner, if the master has not replied to it.
-    pub(crate) fn remind_learner(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    pub(crate) fn remind_learner(&mut self, now: Micros, chunk: ChunkId) {
         if self.find_backfill(chunk, Backfill::is_ready).is_some() {
-            self.report_learner(now, chunk, out);
+            self.report_learner(now, chunk);
         }
     }
 
     /// Handles the master's reply to a report. Ignores a late reply that concerns another backfill.
-    pub(crate) fn learner_report_replied(
-        &mut self,
-        now: Micros,
-        report: &LearnerReady,
-        status: Status,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn learner_report_replied(&mut self, now: Micros, report: &LearnerReady, status: Status) {
         let chunk = report.chunk;
         let config = self.replicas.get(&chunk).map(|replica| replica.config);
         let backfill = self.find_backfill(chunk, |backfill| {
@@ -292,45 +241,39 @@ impl Core {
             | Status::WrongChunkVersion
             | Status::Invalid
             | Status::Exists
-            | Status::NotFound => self.drop_backfill(now, id, out),
+            | Status::NotFound => self.drop_backfill(now, id),
             // The reminder timer repeats the report.
             _ => {}
         }
     }
 
     /// Abandons a learner, unless it was reported as ready. Returns whether it was abandoned.
-    pub(crate) fn learner_failed(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        member: Member,
-        out: &mut Vec<Effect>,
-    ) -> bool {
+    pub(crate) fn learner_failed(&mut self, now: Micros, chunk: ChunkId, member: Member) -> bool {
         let unreported = |backfill: &Backfill| backfill.learner() == member && !backfill.is_reported();
         let Some(id) = self.find_backfill(chunk, unreported).map(|backfill| backfill.id(chunk)) else {
             return false;
         };
-        self.fail_backfill(now, id, out);
+        self.fail_backfill(now, id);
         true
     }
 
     /// Reports a failed backfill. The learner keeps its blocks, so the master's next attempt resumes from them.
-    fn fail_backfill(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
+    fn fail_backfill(&mut self, now: Micros, id: BackfillId) {
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
         let Some(backfill) = replica.backfill(id) else { return };
-        out.push(Effect::LearnerReady(ready(&replica, backfill.learner(), false)));
-        self.drop_backfill(now, id, out);
+        self.work.emit(Effect::LearnerReady(ready(&replica, backfill.learner(), false)));
+        self.drop_backfill(now, id);
     }
 
-    fn drop_backfill(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
+    fn drop_backfill(&mut self, now: Micros, id: BackfillId) {
         let BackfillId { chunk, attempt, .. } = id;
-        if let Some(primary) = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.as_mut()) {
+        if let Some(primary) = self.replicas.primary(chunk) {
             primary.backfills.retain(|backfill| !backfill.has_id(id));
-            primary
-                .queue
-                .retain(|waiting| !matches!(waiting, Waiting::Backfill { id, .. } if id.attempt == attempt));
+            let is_own =
+                |waiting: &Waiting| matches!(waiting, Waiting::Backfill { id, .. } if id.attempt == attempt);
+            primary.queue.retain(|waiting| !is_own(waiting));
         }
-        self.members_changed(now, chunk, out);
+        self.members_changed(now, chunk);
     }
 }
 

@@ -5,7 +5,6 @@
 //! and the primary's op table. Until a configuration names it as a member, it serves only the copied blocks of a
 //! finalized chunk (R6).
 
-use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, Range};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::planted;
@@ -14,12 +13,12 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::{FINALIZED, seed_of};
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::pull::{Copied, LearnerState};
 use crate::core::replica::seq_window::SeqWindow;
 use crate::core::replica::{MemberState, Replica};
-use crate::core::work::{AppliedOp, DiskWork};
+use crate::core::work::{AppliedOp, DiskWork, Forwarded};
 
 impl Core {
     /// Returns whether the FORWARD opens or closes a backfill of this server.
@@ -27,10 +26,10 @@ impl Core {
         meta.kind == ForwardKind::Zero && self.node.me().is_some_and(|me| meta.create == [me])
     }
 
-    pub(crate) fn begin_learner(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
+    pub(crate) fn begin_learner(&mut self, call: CallToken, meta: &ForwardMeta) -> Result<(), Status> {
         let chunk = meta.chunk;
         if self.replicas.is_fenced_out(chunk, meta.version) {
-            return refuse(call, Status::WrongChunkVersion, out);
+            return Err(Status::WrongChunkVersion);
         }
         let there = self.replicas.get(&chunk);
         let there = there.as_deref();
@@ -38,14 +37,14 @@ impl Core {
             let fits =
                 there.is_some_and(|old| old.state == MemberState::Learner && old.version == meta.version);
             if !fits {
-                return refuse(call, Status::NoChunk, out);
+                return Err(Status::NoChunk);
             }
             self.record_client_op(chunk, AppliedOp::of(meta), meta.seq);
-            return send_reply(call, Reply::Done, out);
+            self.work.reply(call, Reply::Done);
+            return Ok(());
         }
         let member = there.is_some_and(|old| {
-            old.version >= meta.version
-                && matches!(old.state, MemberState::Active | MemberState::Reconfirming | MemberState::Fenced)
+            old.version >= meta.version && (old.is_member() || old.state == MemberState::Fenced)
         });
         // This includes a learner of a newer primary: a configuration may include it before this server is notified.
         let newer = there.is_some_and(|old| old.version > meta.version);
@@ -66,10 +65,8 @@ impl Core {
             }
             Some(_) | None => self.disk_of_versions(meta).map_or_else(|| self.disks.choose_for_new(), Ok),
         };
-        match disk {
-            Ok(disk) => self.start_learner(call, meta, disk, out),
-            Err(status) => refuse(call, status, out),
-        }
+        self.start_learner(call, meta, disk?);
+        Ok(())
     }
 
     /// Returns the seed and its disk, if this server has it.
@@ -85,7 +82,7 @@ impl Core {
         (self.disks.takes_new(disk) && self.disks.is_healthy(disk)).then_some(disk)
     }
 
-    fn start_learner(&mut self, call: CallToken, meta: &ForwardMeta, disk: DiskIx, out: &mut Vec<Effect>) {
+    fn start_learner(&mut self, call: CallToken, meta: &ForwardMeta, disk: DiskIx) {
         let chunk = meta.chunk;
         let old = self.replicas.get(&chunk).filter(|old| old.has_file);
         let keep = old.is_some_and(|old| old.disk == disk && may_start_from(&old));
@@ -102,120 +99,80 @@ impl Core {
             let old = old.filter(|old| keep && old.epoch == epoch);
             learner_state.copied = old.or_else(|| Some(Copied::new(epoch, self.node.chunk_size())));
         }
-        self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
+        self.step_down(chunk, Status::WrongChunkVersion);
         self.faults.replica_replaced(chunk);
         self.damage.remove(chunk);
         self.replicas.unindex_sessions(chunk);
-        let mut replica = Replica::empty(chunk, disk);
-        replica.version = meta.version;
-        replica.config = meta.config;
-        replica.open_num = meta.open_num;
-        replica.size_epoch = meta.size_epoch;
-        replica.ino = meta.ino;
-        replica.index = meta.index;
-        replica.learner = true;
-        replica.has_file = keep;
-        replica.state = MemberState::Learner;
-        replica.applied = SeqWindow::starting_at(meta.seq);
-        replica.learner_state = Some(learner_state);
-        replica.disk_ops = 1;
-        let header = replica.header();
-        self.replicas.insert_learner(replica);
-        self.work.disk(
+        let replica = Replica {
             disk,
-            DiskWork::Begin { chunk, call },
-            DiskOp::BeginLearner { header, keep, seed },
-            out,
-        );
+            learner: true,
+            has_file: keep,
+            state: MemberState::Learner,
+            applied: SeqWindow::starting_at(meta.seq),
+            learner_state: Some(learner_state),
+            disk_ops: 1,
+            ..Replica::named_by(meta)
+        };
+        let op = DiskOp::BeginLearner { header: replica.header(), keep, seed };
+        self.replicas.insert_learner(replica);
+        self.work.disk(disk, DiskWork::Begin { chunk, call }, op);
     }
 
-    pub(crate) fn learner_begun(
-        &mut self,
-        call: CallToken,
-        chunk: ChunkId,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
-        match done {
-            DiskDone::Failed(fault) => {
-                self.fail_replica(chunk, *fault, out);
-                refuse(call, fault.status(), out);
-            }
-            _ => {
-                let seeded = self.replicas.get_mut(&chunk).filter(|_| *done == DiskDone::Seeded);
-                seeded.into_iter().for_each(|replica| replica.has_file = true);
-                send_reply(call, Reply::Done, out);
-            }
+    pub(crate) fn learner_begun(&mut self, call: CallToken, chunk: ChunkId, done: &DiskDone) {
+        if let DiskDone::Failed(fault) = done {
+            self.fail_replica(chunk, *fault);
+            return self.work.refuse(call, fault.status());
         }
+        if let Some(replica) = self.replicas.get_mut(&chunk).filter(|_| *done == DiskDone::Seeded) {
+            replica.has_file = true;
+        }
+        self.work.reply(call, Reply::Done);
     }
 
     /// Stores a piece of the primary's existing data.
-    pub(crate) fn take_backfill_piece(
-        &mut self,
-        call: CallToken,
-        meta: ForwardMeta,
-        payload: Bytes,
-        out: &mut Vec<Effect>,
-    ) {
-        let Some(replica) = self.replicas.get_mut(&meta.chunk) else {
-            return refuse(call, Status::NoChunk, out);
-        };
+    pub(crate) fn take_fill(&mut self, Forwarded { call, meta, payload }: Forwarded) -> Result<(), Status> {
+        let ForwardMeta { chunk, version, seq, ranges, crcs, .. } = meta;
+        let replica = self.replicas.get_mut(&chunk).ok_or(Status::NoChunk)?;
         if replica.state != MemberState::Learner {
-            return refuse(call, Status::WrongRole, out);
+            return Err(Status::WrongRole);
         }
-        if replica
-            .learner_state
-            .as_ref()
-            .is_some_and(|state| state.is_outdated(&Blocks::of(&meta.ranges), meta.seq))
-        {
-            return refuse(call, Status::Stale, out);
+        if replica.learner_state.as_ref().is_some_and(|state| state.is_outdated(&Blocks::of(&ranges), seq)) {
+            return Err(Status::Stale);
         }
         replica.disk_ops += 1;
         self.disks.charge(replica.disk, &payload);
-        let work = DiskWork::Backfill {
-            chunk: meta.chunk,
-            version: meta.version,
-            call,
-            ranges: meta.ranges.clone(),
-        };
-        let op = DiskOp::Write {
-            chunk: meta.chunk,
-            create: (!replica.has_file).then(|| replica.header()),
-            ranges: meta.ranges,
-            crcs: meta.crcs,
-            payload,
-        };
-        self.work.disk(replica.disk, work, op, out);
+        let work = DiskWork::Backfill { chunk, version, call, ranges: ranges.clone() };
+        let create = (!replica.has_file).then(|| replica.header());
+        let op = DiskOp::Write { chunk, create, ranges, crcs, payload };
+        self.work.disk(replica.disk, work, op);
+        Ok(())
     }
 
     /// Compares the primary's checksums of a part with the local blocks. The reply has the hashes of those that match.
-    pub(crate) fn take_compare(&mut self, call: CallToken, meta: ForwardMeta, out: &mut Vec<Effect>) {
+    pub(crate) fn take_compare(&mut self, call: CallToken, meta: ForwardMeta) -> Result<(), Status> {
         let chunk = meta.chunk;
         let (Some(replica), [range]) = (self.replicas.get_mut(&chunk), meta.ranges.as_slice()) else {
-            return refuse(call, Status::Invalid, out);
+            return Err(Status::Invalid);
         };
         if replica.state != MemberState::Learner {
-            return refuse(call, Status::WrongRole, out);
+            return Err(Status::WrongRole);
         }
         if let Some(learner_state) = replica.learner_state.as_mut() {
             learner_state.compared(*range);
         }
         replica.disk_ops += 1;
         let op = DiskOp::Compare { chunk, offset: range.offset, entries: meta.crcs };
-        self.work.disk(
-            replica.disk,
-            DiskWork::Compare { chunk, call, first_block: range.offset / BLOCK_SIZE },
-            op,
-            out,
-        );
+        let work = DiskWork::Compare { chunk, call, first_block: range.offset / BLOCK_SIZE };
+        self.work.disk(replica.disk, work, op);
+        Ok(())
     }
 
     pub(crate) fn compared_on_disk(
         &mut self,
-        (chunk, first_block): (ChunkId, u32),
+        chunk: ChunkId,
+        first_block: u32,
         call: CallToken,
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) {
         match done {
             DiskDone::Hashes(hashes) => {
@@ -224,8 +181,8 @@ impl Core {
                     learner.has_file = true;
                 }
                 match self.replicas.learner_state(chunk).map(|state| state.compare(first_block, hashes)) {
-                    Some(reply) => send_reply(call, Reply::Compared(reply.to_bytes()), out),
-                    None => refuse(call, Status::WrongRole, out),
+                    Some(reply) => self.work.reply(call, Reply::Compared(reply.to_bytes())),
+                    None => self.work.refuse(call, Status::WrongRole),
                 }
             }
             DiskDone::Failed(fault) => {
@@ -233,11 +190,11 @@ impl Core {
                     replica.suspect_base = true;
                 }
                 if *fault == DiskFault::Io {
-                    self.fail_replica(chunk, *fault, out);
+                    self.fail_replica(chunk, *fault);
                 }
-                refuse(call, fault.status(), out);
+                self.work.refuse(call, fault.status());
             }
-            _ => refuse(call, Status::Invalid, out),
+            _ => self.work.refuse(call, Status::Invalid),
         }
     }
 
@@ -247,29 +204,21 @@ impl Core {
         version: ChunkVersion,
         call: CallToken,
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) {
-        match done {
-            DiskDone::Failed(fault) => {
-                // A bad checksum or a full disk changed nothing, so it is only reported to the primary.
-                if !matches!(fault, DiskFault::BadChecksum | DiskFault::NoSpace) {
-                    self.fail_replica(chunk, *fault, out);
-                }
-                refuse(call, fault.status(), out);
+        if let DiskDone::Failed(fault) = done {
+            // A bad checksum or a full disk changed nothing, so it is only reported to the primary.
+            if !matches!(fault, DiskFault::BadChecksum | DiskFault::NoSpace) {
+                self.fail_replica(chunk, *fault);
             }
-            _ => {
-                if let Some(replica) =
-                    self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)
-                {
-                    replica.has_file = true;
-                    replica
-                        .learner_state
-                        .iter_mut()
-                        .for_each(|learner| learner.mark_copied(Blocks::of(ranges).each()));
-                }
-                send_reply(call, Reply::Done, out);
+            return self.work.refuse(call, fault.status());
+        }
+        if let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version) {
+            replica.has_file = true;
+            if let Some(state) = &mut replica.learner_state {
+                state.mark_copied(Blocks::of(ranges).each());
             }
         }
+        self.work.reply(call, Reply::Done);
     }
 }
 

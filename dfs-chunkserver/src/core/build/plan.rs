@@ -30,21 +30,15 @@ pub(super) struct Source {
 }
 
 pub(super) enum Action {
+    /// Nothing can be done until a fetch or a disk operation ends.
     Wait,
     /// Fetch `count` blocks for a step, or with `None` the stripe's table.
-    Fetch {
-        step: Option<u32>,
-        source: u8,
-        from: Source,
-        first: u32,
-        count: u32,
-    },
+    Fetch { step: Option<u32>, source: u8, from: Source, first: u32, count: u32 },
+    /// Verify and write the pieces of a step.
     Combine(u32, Box<Combine>),
     /// All steps are done. `digest` is that of the chunk's blocks that they covered. A parity fragment ends with `table`.
-    Finish {
-        digest: u128,
-        table: Option<(u32, Vec<u32>)>,
-    },
+    Finish { digest: u128, table: Option<(u32, Vec<u32>)> },
+    /// The build cannot succeed.
     Fail(Status),
 }
 

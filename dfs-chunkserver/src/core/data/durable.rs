@@ -13,19 +13,19 @@ use dfs_proto::planted;
 
 use crate::core::Core;
 use crate::core::data::sync::sync_results;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, Reply, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Reply};
+use crate::core::replica::Replica;
 use crate::core::replica::primary_state::{InFlightWrite, Local, LocalSync};
-use crate::core::replica::{MemberState, Replica};
 use crate::core::work::{DiskWork, WriteId};
 
 impl Core {
     /// Starts the primary's own sync of a durable write, once its disk has applied the write.
-    pub(crate) fn begin_local_sync(&mut self, id: WriteId, out: &mut Vec<Effect>) {
+    pub(crate) fn begin_local_sync(&mut self, id: WriteId) {
         let Some(replica) = self.replicas.get_mut(&id.chunk) else { return };
         let Some(write) = in_flight(replica, id) else { return };
         if (write.local, write.sync) == (Local::Applied, LocalSync::Due) {
             write.sync = LocalSync::Running;
-            self.work.disk(replica.disk, DiskWork::PrimarySync(id), sync_op(replica), out);
+            self.work.disk(replica.disk, DiskWork::PrimarySync(id), sync_op(replica));
         }
     }
 
@@ -41,39 +41,30 @@ impl Core {
     }
 
     /// Syncs a secondary's replica, which has applied a durable write, and then replies to `calls`.
-    pub(super) fn sync_forwarded(&mut self, id: WriteId, calls: Vec<CallToken>, out: &mut Vec<Effect>) {
-        let is_member = |replica: &&mut Replica| {
-            replica.version == id.version
-                && matches!(replica.state, MemberState::Active | MemberState::Reconfirming)
-        };
+    pub(super) fn sync_forwarded(&mut self, id: WriteId, calls: Vec<CallToken>) {
+        let is_member = |replica: &&mut Replica| replica.version == id.version && replica.is_member();
         let reply = match self.replicas.get_mut(&id.chunk).filter(is_member) {
             Some(_) if planted!(DurableBeforeSync) => Reply::Durable,
             Some(replica) => {
                 let work = DiskWork::SecondarySync { chunk: id.chunk, calls };
-                return self.work.disk(replica.disk, work, sync_op(replica), out);
+                return self.work.disk(replica.disk, work, sync_op(replica));
             }
             None => Reply::Done,
         };
-        calls.into_iter().for_each(|call| send_reply(call, reply.clone(), out));
+        self.work.reply_all(calls, &reply);
     }
 
     /// Handles the result of a secondary's sync. The write itself was applied, so it is acknowledged in any case.
-    pub(crate) fn forwarded_synced(
-        &mut self,
-        chunk: ChunkId,
-        calls: Vec<CallToken>,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn forwarded_synced(&mut self, chunk: ChunkId, calls: Vec<CallToken>, done: &DiskDone) {
         let reply = match result_of(chunk, done) {
             Ok(()) => Reply::Durable,
             Err(DiskFault::NoSpace) => Reply::Done,
             Err(fault) => {
-                self.fail_replica(chunk, fault, out);
+                self.fail_replica(chunk, fault);
                 Reply::Done
             }
         };
-        calls.into_iter().for_each(|call| send_reply(call, reply.clone(), out));
+        self.work.reply_all(calls, &reply);
     }
 }
 
@@ -83,7 +74,7 @@ pub(super) fn is_synced_by_all(replica: &Replica, write: &InFlightWrite) -> bool
     write.sync == LocalSync::Done && others.all(|member| write.is_synced_by(member.server))
 }
 
-fn in_flight(replica: &mut Replica, id: WriteId) -> Option<&mut InFlightWrite> {
+pub(super) fn in_flight(replica: &mut Replica, id: WriteId) -> Option<&mut InFlightWrite> {
     let primary = replica.primary.as_mut().filter(|_| replica.version == id.version)?;
     primary.in_flight.get_mut(&id.seq).map(|write| &mut **write)
 }

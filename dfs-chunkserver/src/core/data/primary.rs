@@ -14,16 +14,14 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::data::durable::is_synced_by_all;
-use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, PeerToken, Reply, refuse, send_reply,
-};
+use crate::core::data::durable::{in_flight, is_synced_by_all};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, PeerToken, Reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, Local, LocalSync, PrimaryState};
 use crate::core::replica::seq_window::Seen;
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::timers::Timer;
-use crate::core::work::{AppliedOp, DiskWork, PeerWork, Work, WriteId};
+use crate::core::work::{AppliedOp, DiskWork, PeerWork, WriteId};
 
 /// How long a commit notice may wait for a FORWARD to carry it, or to be batched with those of other chunks. Until it
 /// is sent, secondaries redirect reads of the blocks here. One message per new file would cost every server more.
@@ -69,13 +67,13 @@ pub(crate) enum WriteOutcome {
 
 impl Core {
     /// Sends a write to all other members, then to the local disk.
-    pub(super) fn send_write(&mut self, write: NewWrite, op: DiskOp, out: &mut Vec<Effect>) {
+    pub(super) fn send_write(&mut self, write: NewWrite, op: DiskOp) {
         let NewWrite { meta, payload, blocks, calls, durable } = write;
         let me = self.node.me().expect("a primary has registered");
         let replica = self.replicas.get_mut(&meta.chunk).expect("a numbered write has a replica");
         replica.begun.record(&blocks);
         replica.disk_ops += 1;
-        let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
+        let id = WriteId::of(&meta);
         let work = DiskWork::PrimaryWrite { id, op: AppliedOp::of(&meta) };
         let disk = replica.disk;
         let members = std::mem::take(&mut replica.members);
@@ -89,8 +87,9 @@ impl Core {
         for member in others {
             // A learner's disk may be busy with its backfill, and must not delay the write by a sync.
             let syncs = durable && members.contains(&member);
+            let forward = forward_to(member, &meta, primary, &members, committed);
             let token =
-                send(&mut self.work, primary, member, syncs, &meta, &payload, &members, committed, out);
+                self.work.forward(member, PeerWork::Write { id, durable: syncs }, forward, payload.clone());
             acks.push(Ack::new(member, Some(token), AckState::Sent { tries: 1 }));
         }
         primary.sent_commit = committed;
@@ -99,7 +98,7 @@ impl Core {
         let replaced = primary.in_flight.insert(id.seq, Box::new(write));
         assert!(replaced.is_none(), "two writes in flight are {id:?}");
         replica.members = members;
-        self.work.disk(disk, work, op, out);
+        self.work.disk(disk, work, op);
     }
 
     /// Records the local disk's result for a write. Returns the fault, if there was one.
@@ -109,22 +108,13 @@ impl Core {
         id: WriteId,
         op: AppliedOp,
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) -> Option<DiskFault> {
-        let WriteId { chunk, version, seq } = id;
-        let fault = match done {
-            DiskDone::Failed(fault) => Some(*fault),
-            _ => None,
-        };
+        let chunk = id.chunk;
+        let fault = if let DiskDone::Failed(fault) = done { Some(*fault) } else { None };
         if fault.is_none() {
-            self.record_applied((chunk, version, seq), op);
+            self.record_applied(id, op);
         }
-        let write = self
-            .replicas
-            .get_mut(&chunk)
-            .filter(|replica| replica.version == version)
-            .and_then(|replica| replica.primary.as_mut())
-            .and_then(|primary| primary.in_flight.get_mut(&seq));
+        let write = self.replicas.get_mut(&chunk).and_then(|replica| in_flight(replica, id));
         match (fault, write) {
             (None, Some(write)) => write.local = Local::Applied,
             // Nothing changed locally. The members' replies decide the outcome.
@@ -134,10 +124,10 @@ impl Core {
             // Nothing changed locally, but others may have applied it. It is retried after the block is repaired.
             (Some(DiskFault::Corrupt { .. }), Some(write)) => write.local = Local::Damaged,
             (Some(DiskFault::BadChecksum | DiskFault::NoSpace | DiskFault::Corrupt { .. }) | None, None) => {}
-            (Some(fault), _) => self.fail_replica(chunk, fault, out),
+            (Some(fault), _) => self.fail_replica(chunk, fault),
         }
         if let Some(fault) = fault {
-            self.fault_found(now, chunk, fault, out);
+            self.fault_found(now, chunk, fault);
         }
         fault
     }
@@ -185,7 +175,7 @@ impl Core {
     }
 
     /// Resends a write to the members whose retry pause has ended.
-    pub(crate) fn resend(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
+    pub(crate) fn resend(&mut self, now: Micros, chunk: ChunkId, seq: Seq) {
         let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.takes_part()) else {
             return;
         };
@@ -203,44 +193,30 @@ impl Core {
                 && !alike
             {
                 ack.state = AckState::Sent { tries: tries.saturating_add(1) };
-                ack.token = Some(send(
-                    &mut self.work,
-                    primary,
-                    ack.member,
-                    false,
-                    &write.meta,
-                    &write.payload,
-                    &members,
-                    committed,
-                    out,
-                ));
+                let forward = forward_to(ack.member, &write.meta, primary, &members, committed);
+                let work = PeerWork::Write { id: WriteId::of(&write.meta), durable: false };
+                ack.token = Some(self.work.forward(ack.member, work, forward, write.payload.clone()));
             }
         }
         primary.in_flight.insert(seq, write);
     }
 
     /// Ends a write if all members have applied it, or if all refused it for the same reason.
-    pub(crate) fn try_complete_write(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        seq: Seq,
-        out: &mut Vec<Effect>,
-    ) -> WriteOutcome {
+    pub(crate) fn try_complete_write(&mut self, now: Micros, chunk: ChunkId, seq: Seq) -> WriteOutcome {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return WriteOutcome::Pending };
         let Some(primary) = replica.primary.as_mut() else { return WriteOutcome::Pending };
         let Some(write) = primary.in_flight.get(&seq) else { return WriteOutcome::Pending };
         if let Some(status) = write.refused_by_all() {
             // The write took effect nowhere.
             for call in primary.in_flight.remove(&seq).into_iter().flat_map(|write| write.calls) {
-                refuse(call, status, out);
+                self.work.refuse(call, status);
             }
             return WriteOutcome::Unlocked;
         }
         if let Some(fault) = write.refused_here() {
             if replica.members.iter().any(|member| write.is_acked_by(member.server)) {
                 // Other members have a write that this replica lacks, so they continue without it.
-                self.fail_replica(chunk, fault, out);
+                self.fail_replica(chunk, fault);
                 return WriteOutcome::Pending;
             }
             // A learner cannot continue alone, and this may be the only replica. The learner is dropped or, if it was
@@ -275,14 +251,12 @@ impl Core {
             if synced {
                 // As after a SYNC, the secondaries can serve the data even if this server fails next.
                 self.data.pending_commits.insert(chunk);
-                self.send_commit_notices(out);
+                self.send_commit_notices();
             } else {
                 self.schedule_commit_notice(now, chunk);
             }
         }
-        for call in write.calls {
-            send_reply(call, reply.clone(), out);
-        }
+        self.work.reply_all(write.calls, &reply);
         WriteOutcome::Unlocked
     }
 
@@ -295,7 +269,7 @@ impl Core {
     }
 
     /// Sends secondaries the commit notices that no FORWARD has carried.
-    pub(crate) fn send_commit_notices(&mut self, out: &mut Vec<Effect>) {
+    pub(crate) fn send_commit_notices(&mut self) {
         let Some(me) = self.node.me() else { return };
         let mut notices: BTreeMap<Member, Vec<_>> = BTreeMap::new();
         for chunk in std::mem::take(&mut self.data.pending_commits) {
@@ -312,11 +286,11 @@ impl Core {
                 notices.entry(member).or_default().push(entry);
             }
         }
-        out.extend(notices.into_iter().map(|(to, chunks)| Effect::Committed { to, chunks }));
+        notices.into_iter().for_each(|(to, chunks)| self.work.emit(Effect::Committed { to, chunks }));
     }
 
     /// Repeats the report of a member that stalls the chunk's writes.
-    pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(primary) = replica.primary.as_ref() else { return };
         let stuck =
@@ -326,7 +300,7 @@ impl Core {
                 AckState::Acked => false,
             });
         if let Some(member) = stuck.map(|ack| ack.member) {
-            self.suspect(now, chunk, member, Suspicion::Silent, out);
+            self.suspect(now, chunk, member, Suspicion::Silent);
         }
     }
 
@@ -384,37 +358,24 @@ fn is_transient(status: Status) -> bool {
 /// its own lease. A transient refusal is reported only if it lasts. A member whose replica failed reports that itself.
 fn suspicion(reply: &PeerReply, tries: u32) -> Option<Suspicion> {
     match reply {
-        PeerReply::Ok
-        | PeerReply::Durable
-        | PeerReply::Compared(_)
-        | PeerReply::RepairData { .. }
-        | PeerReply::Synced { .. } => None,
-        PeerReply::Dead => Some(Suspicion::RefusedUnix),
-        PeerReply::Unresponsive => Some(Suspicion::Silent),
         PeerReply::Refused(status) if is_transient(*status) && tries < TRANSIENT_TRIES => None,
         // The member knows a newer version, which is on its way to this server too.
         PeerReply::Refused(Status::WrongChunkVersion) => None,
         PeerReply::Refused(_) => Some(Suspicion::Silent),
+        other => other.unresponsiveness(),
     }
 }
 
-#[expect(clippy::too_many_arguments, reason = "borrows of one core's parts, called twice")]
-fn send(
-    work: &mut Work,
-    primary: &PrimaryState,
+/// Returns a write's FORWARD for one member. Until that has acknowledged a write, it says how to create the replica.
+fn forward_to(
     to: Member,
-    durable: bool,
     meta: &ForwardMeta,
-    payload: &Bytes,
+    primary: &PrimaryState,
     members: &[Member],
     committed: Seq,
-    out: &mut Vec<Effect>,
-) -> PeerToken {
+) -> ForwardMeta {
     let uncreated = primary.uncreated.contains(&to.server);
     let create = if uncreated { members.to_vec() } else { Vec::new() };
     let note = meta.note.as_ref().filter(|_| uncreated).cloned();
-    let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
-    let peer = PeerWork::Write { id, durable };
-    let meta = ForwardMeta { committed, create, note, ..meta.clone() };
-    work.forward(to, peer, meta, payload.clone(), out)
+    ForwardMeta { committed, create, note, ..meta.clone() }
 }

@@ -58,10 +58,7 @@ pub enum ReadEnd {
 impl Core {
     /// Checks a read before the disk is touched.
     pub fn begin_read(&mut self, now: Micros, request: &ReadRequest) -> ReadStart {
-        match self.check_read(now, request) {
-            Ok(start) => start,
-            Err(status) => ReadStart::Refused(status),
-        }
+        self.check_read(now, request).unwrap_or_else(ReadStart::Refused)
     }
 
     /// Returns whether the chunk has more replicas than its goal.
@@ -163,8 +160,7 @@ impl Core {
 
     /// Parks a read until the writes before it have finished. Returns false if too many are parked.
     pub fn park_read(&mut self, call: CallToken, request: &ReadRequest) -> bool {
-        let primary =
-            self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.primary.as_mut());
+        let primary = self.replicas.primary(request.capability.chunk);
         let Some(primary) = primary.filter(|primary| primary.parked.len() < PARKED_MAX) else { return false };
         primary.parked.push((call, Blocks::of(&[request.range])));
         true
@@ -199,7 +195,7 @@ impl Core {
             // The next comparison with the primary finds the block, and replaces it.
             Err(fault) if ticket.lane_of.is_some() => ReadEnd::Refused(fault.status()),
             Err(fault) => {
-                self.fault_found(now, ticket.chunk, fault, out);
+                self.with_effects(out, |core| core.fault_found(now, ticket.chunk, fault));
                 ReadEnd::Refused(fault.status())
             }
         }
@@ -219,6 +215,18 @@ impl Core {
         }
         if self.node.lease().was_issued_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
     }
+
+    /// Resumes the parked reads whose writes have finished.
+    pub(crate) fn wake_reads(&mut self, chunk: ChunkId) {
+        let Some(primary) = self.replicas.primary(chunk) else { return };
+        for (call, blocks) in std::mem::take(&mut primary.parked) {
+            if primary.is_written(&blocks) {
+                primary.parked.push((call, blocks));
+            } else {
+                self.work.emit(Effect::RetryRead { call });
+            }
+        }
+    }
 }
 
 /// Checks that a learner has these blocks as the write epoch was finalized. `Recovering` means that they may be coming.
@@ -228,18 +236,5 @@ fn check_copied(replica: &Replica, epoch: (ChunkVersion, OpenNum), blocks: &Bloc
         Some(copied) if copied.contains(blocks) => Ok(()),
         Some(_) => Err(Status::Recovering),
         None => Err(Status::NotServing),
-    }
-}
-
-/// Resumes the parked reads whose writes have finished.
-pub(crate) fn wake_reads(replica: &mut Replica, out: &mut Vec<Effect>) {
-    let Some(primary) = replica.primary.as_mut() else { return };
-    let parked = std::mem::take(&mut primary.parked);
-    for (call, blocks) in parked {
-        if primary.is_written(&blocks) {
-            primary.parked.push((call, blocks));
-        } else {
-            out.push(Effect::RetryRead { call });
-        }
     }
 }

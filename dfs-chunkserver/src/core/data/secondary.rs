@@ -3,20 +3,19 @@
 //! Each is applied once, in arrival order. This is safe because the primary never has two overlapping writes in flight.
 //! A write is pending until the primary reports that all members have it.
 
-use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::data::write::{NewChunk, disk_op};
+use crate::core::data::write::disk_op;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, refuse, send_reply};
+use crate::core::io::{DiskDone, DiskFault, Reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::seq_window::Seen;
-use crate::core::replica::{Applying, MemberState};
-use crate::core::work::{AppliedOp, DiskWork, WriteId};
+use crate::core::replica::{Applying, MemberState, Replica};
+use crate::core::work::{AppliedOp, DiskWork, Forwarded, WriteId};
 
 impl Core {
     /// Checks a FORWARD at a secondary. It needs no lease: a deposed primary cannot get a write acknowledged, because
@@ -29,18 +28,7 @@ impl Core {
             return Err(Status::WrongChunkVersion);
         }
         if !meta.create.is_empty() && meta.kind != ForwardKind::Pull {
-            self.create_replica(&NewChunk {
-                chunk: meta.chunk,
-                version: meta.version,
-                config: meta.config,
-                open_num: meta.open_num,
-                size_epoch: meta.size_epoch,
-                ino: meta.ino,
-                index: meta.index,
-                members: &meta.create,
-                given: meta.given,
-                note: meta.note.as_ref(),
-            })?;
+            self.create_replica(Replica::named_by(meta), &meta.create, meta.given, meta.note.as_ref())?;
         }
         let replica = self.replicas.get(&meta.chunk).ok_or(Status::NoChunk)?;
         if replica.version > meta.version {
@@ -66,15 +54,8 @@ impl Core {
     }
 
     /// Applies a forwarded write or truncation, once.
-    pub(crate) fn take_forward(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        meta: ForwardMeta,
-        payload: Bytes,
-        durable: bool,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn take_forward(&mut self, now: Micros, forwarded: Forwarded, durable: bool) {
+        let Forwarded { call, meta, payload } = forwarded;
         let chunk = meta.chunk;
         let has_reserve = self.replicas.get(&chunk).is_none_or(|it| self.disks.has_reserve(it.disk));
         if meta.kind == ForwardKind::Write && !has_reserve {
@@ -82,21 +63,23 @@ impl Core {
             _ = self.make_room(now, chunk);
         }
         self.heat.record(now, chunk, Access::Write, u32::try_from(payload.len()).unwrap_or(u32::MAX));
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
+        let Some(replica) = self.replicas.get_mut(&chunk) else {
+            return self.work.refuse(call, Status::NoChunk);
+        };
         if replica.is_epoch_ended(meta.open_num) {
             // A replica that awaits its confirmation may be about to receive another write epoch.
             let sure = replica.state == MemberState::Active;
-            return refuse(call, if sure { Status::BadCapability } else { Status::Recovering }, out);
+            return self.work.refuse(call, if sure { Status::BadCapability } else { Status::Recovering });
         }
         replica.reopen(meta.open_num);
         assert!(!replica.finalized, "I10: a FORWARD for the finalized chunk {chunk}");
         replica.commit(meta.committed);
         match replica.applied.lookup(meta.seq) {
-            Seen::Applied => return send_reply(call, Reply::Done, out),
-            Seen::BelowWindow => return refuse(call, Status::Stale, out),
+            Seen::Applied => return self.work.reply(call, Reply::Done),
+            Seen::BelowWindow => return self.work.refuse(call, Status::Stale),
             // The primary has ended this write without this member, so all refused it. A delayed attempt must not overwrite later writes.
             Seen::New if meta.seq <= replica.committed && meta.seq < replica.applied.highest() => {
-                return refuse(call, Status::Stale, out);
+                return self.work.refuse(call, Status::Stale);
             }
             Seen::New => {}
         }
@@ -107,7 +90,7 @@ impl Core {
         let blocks = Blocks::of(&meta.ranges);
         if let Some(learner_state) = replica.learner_state.as_mut() {
             if learner_state.is_writing(&blocks) {
-                return learner_state.hold(call, meta, payload);
+                return learner_state.hold(Forwarded { call, meta, payload });
             }
             learner_state.written(&blocks, meta.seq);
         }
@@ -117,21 +100,14 @@ impl Core {
         replica.applying.push(Applying { seq: meta.seq, calls: vec![call], durable });
         replica.disk_ops += 1;
         self.disks.charge(replica.disk, &payload);
-        let work =
-            DiskWork::Forward { chunk, version: meta.version, seq: meta.seq, op: AppliedOp::of(&meta) };
+        let work = DiskWork::Forward { id: WriteId::of(&meta), op: AppliedOp::of(&meta) };
         let op = disk_op(replica.due_header(), meta, payload);
-        self.work.disk(replica.disk, work, op, out);
+        self.work.disk(replica.disk, work, op);
     }
 
     /// Handles the disk's result for a FORWARD.
-    pub(crate) fn forward_on_disk(
-        &mut self,
-        now: Micros,
-        (chunk, version, seq): (ChunkId, ChunkVersion, Seq),
-        op: AppliedOp,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn forward_on_disk(&mut self, now: Micros, id: WriteId, op: AppliedOp, done: &DiskDone) {
+        let WriteId { chunk, seq, .. } = id;
         let replica = self.replicas.get_mut(&chunk).expect("a replica outlives its disk operations");
         let at = replica.applying.iter().position(|applying| applying.seq == seq);
         let Applying { calls, durable, .. } =
@@ -147,24 +123,22 @@ impl Core {
             {
                 // The primary resends the write, which succeeds after the block is repaired.
                 replica.pending.retain(|(pending, _)| *pending != seq);
-                self.damage_found(now, chunk, &[*block], seq, out);
+                self.damage_found(now, chunk, &[*block], seq);
                 Reply::Failed(fault.status())
             }
             DiskDone::Failed(fault) => {
-                self.fail_replica(chunk, *fault, out);
+                self.fail_replica(chunk, *fault);
                 Reply::Failed(fault.status())
             }
             _ => {
-                self.record_applied((chunk, version, seq), op);
+                self.record_applied(id, op);
                 if durable {
-                    return self.sync_forwarded(WriteId { chunk, version, seq }, calls, out);
+                    return self.sync_forwarded(id, calls);
                 }
                 Reply::Done
             }
         };
-        for call in calls {
-            send_reply(call, reply.clone(), out);
-        }
+        self.work.reply_all(calls, &reply);
     }
 
     /// Applies a primary's commit notice.

@@ -11,9 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerReply, Reply, refuse, send_reply,
-};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, PeerReply, Reply};
 use crate::core::replica::pull::LearnerState;
 use crate::core::replica::{MemberState, check_serving};
 use crate::core::work::jobs::JobId;
@@ -59,15 +57,9 @@ pub(super) struct ForwardSyncJob {
 }
 
 impl Core {
-    pub(crate) fn client_sync(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        chunks: &[SyncChunk],
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn client_sync(&mut self, now: Micros, call: CallToken, chunks: &[SyncChunk]) {
         if chunks.len() > SYNC_CHUNKS_MAX {
-            return refuse(call, Status::TooLarge, out);
+            return self.work.refuse(call, Status::TooLarge);
         }
         let mut parts = Vec::with_capacity(chunks.len());
         let mut local: BTreeMap<Batch, Vec<(ChunkId, Seq)>> = BTreeMap::new();
@@ -83,10 +75,8 @@ impl Core {
                     }
                     if let Some(disk) = disk {
                         part.waits += 1;
-                        local
-                            .entry(self.work.batch_of(disk, request.chunk))
-                            .or_default()
-                            .push((request.chunk, request.seq));
+                        let batch = self.work.batch_of(disk, request.chunk);
+                        local.entry(batch).or_default().push((request.chunk, request.seq));
                     }
                 }
             }
@@ -98,13 +88,13 @@ impl Core {
             let chunks: Vec<_> =
                 chunks.into_iter().map(|request| ForwardSyncChunk { to: to.boot, ..request }).collect();
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
-            self.work.sync(to, work, chunks, false, out);
+            self.work.sync(to, work, chunks, false);
         }
         for ((disk, _), chunks) in local {
             let ids = chunks.iter().map(|(chunk, _)| *chunk).collect();
-            self.work.disk(disk, DiskWork::Sync { job, chunks: ids }, DiskOp::Sync { chunks }, out);
+            self.work.disk(disk, DiskWork::Sync { job, chunks: ids }, DiskOp::Sync { chunks });
         }
-        self.complete_sync(job, out);
+        self.complete_sync(job);
     }
 
     /// Returns the local disk and the other servers that must sync a chunk.
@@ -126,37 +116,24 @@ impl Core {
         }
         let learner = replica.mandatory_learner();
         let others = replica.members.iter().copied().filter(|member| *member != me).chain(learner).collect();
-        let request = ForwardSyncChunk {
-            chunk: cap.chunk,
-            version: replica.version,
-            config: replica.config,
-            seq: replica.applied.highest(),
-            committed: replica.committed,
-            to: me.boot,
-        };
+        let request = replica.sync_request(me.boot);
         Ok(Targets { disk: replica.has_file.then_some(replica.disk), others, request })
     }
 
     /// Handles the local disk's result for a client's sync.
-    pub(crate) fn sync_on_disk(
-        &mut self,
-        job: JobId,
-        chunks: &[ChunkId],
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn sync_on_disk(&mut self, job: JobId, chunks: &[ChunkId], done: &DiskDone) {
         for (chunk, result) in sync_results(chunks, done) {
             let status = match result {
                 Ok(()) => Status::Ok,
                 Err(DiskFault::NoSpace) => Status::NoSpace,
                 Err(fault) => {
-                    self.fail_replica(chunk, fault, out);
+                    self.fail_replica(chunk, fault);
                     Status::NotServing
                 }
             };
             self.sync_part(job, chunk, status);
         }
-        self.complete_sync(job, out);
+        self.complete_sync(job);
     }
 
     /// Handles a member's reply for a client's sync, or its timeout.
@@ -167,7 +144,6 @@ impl Core {
         to: Member,
         chunks: Vec<ForwardSyncChunk>,
         reply: &PeerReply,
-        out: &mut Vec<Effect>,
     ) {
         let failed = match reply {
             PeerReply::Synced { .. }
@@ -186,42 +162,37 @@ impl Core {
         let until = self.data.syncs.awaiting(job).until;
         let is_expired = now >= until;
         for (at, request) in chunks.into_iter().enumerate() {
-            let status = results.get(at).copied().unwrap_or(failed);
-            match status {
-                Status::Ok => self.sync_part(job, request.chunk, Status::Ok),
+            let chunk = request.chunk;
+            let result = match results.get(at).copied().unwrap_or(failed) {
+                Status::Ok => Status::Ok,
                 // The version has changed, so other data may need a sync, and on other members.
-                _ if self.version_of(request.chunk) != Some(request.version) => {
-                    self.sync_part(job, request.chunk, Status::WrongChunkVersion);
-                }
+                _ if self.version_of(chunk) != Some(request.version) => Status::WrongChunkVersion,
                 // The server has left the replica set, and reads go only to the remaining members.
-                _ if !self.has_to_sync(request.chunk, to.server) => {
-                    self.sync_part(job, request.chunk, Status::Ok)
-                }
+                _ if !self.has_to_sync(chunk, to.server) => Status::Ok,
                 // The client reports `NoSpace` to the master as the primary's, so it gets that only if this server is full too.
-                Status::NoSpace if self.has_sync_failed(job, request.chunk) => {
-                    self.sync_part(job, request.chunk, Status::NoSpace);
-                }
-                _ if is_expired => self.sync_part(job, request.chunk, Status::Recovering),
-                Status::NoSpace => {
-                    without_space.push(request.chunk);
+                Status::NoSpace if self.has_sync_failed(job, chunk) => Status::NoSpace,
+                _ if is_expired => Status::Recovering,
+                status => {
+                    without_space.extend((status == Status::NoSpace).then_some(chunk));
                     retries.push(request);
+                    continue;
                 }
-                _ => retries.push(request),
-            }
+            };
+            self.sync_part(job, chunk, result);
         }
-        if let Some(what) = unresponsiveness(reply) {
+        if let Some(what) = reply.unresponsiveness() {
             // Report all chunks at once. The master excludes a member per chunk, and the delays would otherwise add up.
             let stalled = retries.iter().map(|request| request.chunk);
-            self.suspect_of(now, stalled, to, what, out);
+            self.suspect_of(now, stalled, to, what);
         }
         if now.plus_ms(SYNC_LIMIT_MS - FULL_WAIT_MS) >= until {
-            self.suspect_of(now, without_space.into_iter(), to, Suspicion::Silent, out);
+            self.suspect_of(now, without_space.into_iter(), to, Suspicion::Silent);
         }
         if !retries.is_empty() {
             self.data.syncs.awaiting(job).retries.push((to, retries));
             self.timers.add(now.plus_ms(SYNC_RETRY_MS), Timer::RetrySync { job });
         }
-        self.complete_sync(job, out);
+        self.complete_sync(job);
     }
 
     fn has_sync_failed(&mut self, job: JobId, chunk: ChunkId) -> bool {
@@ -230,20 +201,17 @@ impl Core {
     }
 
     /// Resends a sync to the members that have not confirmed it.
-    pub(crate) fn retry_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    pub(crate) fn retry_sync(&mut self, job: JobId) {
         // The timer is stale if an earlier one took its retries, and they have ended the job.
         let Some(sync) = self.data.syncs.get_mut(job) else { return };
         for (to, chunks) in std::mem::take(&mut sync.retries) {
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
-            self.work.sync(to, work, chunks, false, out);
+            self.work.sync(to, work, chunks, false);
         }
     }
 
     fn version_of(&self, chunk: ChunkId) -> Option<ChunkVersion> {
-        self.replicas
-            .get(&chunk)
-            .filter(|replica| matches!(replica.state, MemberState::Active | MemberState::Reconfirming))
-            .map(|replica| replica.version)
+        self.replicas.get(&chunk).filter(|replica| replica.is_member()).map(|replica| replica.version)
     }
 
     fn has_to_sync(&self, chunk: ChunkId, server: ServerNum) -> bool {
@@ -263,64 +231,42 @@ impl Core {
         }
     }
 
-    fn complete_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.data.syncs.awaiting(job).chunks.iter().any(|part| part.waits > 0) {
-            return;
-        }
-        if let Some(sync) = self.data.syncs.remove(job) {
+    fn complete_sync(&mut self, job: JobId) {
+        let is_done = |sync: &SyncJob| sync.chunks.iter().all(|part| part.waits == 0);
+        if let Some(sync) = self.data.syncs.finish_if(job, is_done) {
             assert!(sync.retries.is_empty(), "F2: a SYNC is answered while a member has not synced");
             let results = sync.chunks.into_iter().map(|part| part.status).collect();
-            send_reply(sync.call, Reply::Synced { results, digest: None }, out);
+            self.work.reply(sync.call, Reply::Synced { results, digest: None });
         }
     }
 
-    pub(crate) fn forward_sync(
-        &mut self,
-        call: CallToken,
-        chunks: &[ForwardSyncChunk],
-        digest: bool,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn forward_sync(&mut self, call: CallToken, chunks: &[ForwardSyncChunk], digest: bool) {
         if chunks.len() > SYNC_CHUNKS_MAX {
-            return refuse(call, Status::TooLarge, out);
+            return self.work.refuse(call, Status::TooLarge);
         }
         if let [request] = chunks
-            && self
-                .replicas
-                .learner_state(request.chunk)
-                .is_some_and(|learner_state| learner_state.hold_sync(call, *request, digest))
+            && let Some(state) = self.replicas.learner_state(request.chunk)
+            && state.hold_sync(call, *request, digest)
         {
             // The primary retries while a learner's disk is slow. Each retry would block another of the disk's threads.
             return;
         }
-        self.begin_forward_sync(vec![call], chunks, digest, out);
+        self.begin_forward_sync(vec![call], chunks, digest);
     }
 
-    fn begin_forward_sync(
-        &mut self,
-        calls: Vec<CallToken>,
-        chunks: &[ForwardSyncChunk],
-        digest: bool,
-        out: &mut Vec<Effect>,
-    ) {
+    fn begin_forward_sync(&mut self, calls: Vec<CallToken>, chunks: &[ForwardSyncChunk], digest: bool) {
         let mut results = Vec::with_capacity(chunks.len());
         let mut local: BTreeMap<Batch, Vec<(ChunkId, Seq)>> = BTreeMap::new();
         for request in chunks {
-            let status = match self.admit_sync(request) {
-                Err(status) => status,
-                Ok(None) => Status::Ok,
-                Ok(Some(disk)) => {
-                    if let Some(learner_state) = self.replicas.learner_state(request.chunk) {
-                        learner_state.sync_started();
-                    }
-                    local
-                        .entry(self.work.batch_of(disk, request.chunk))
-                        .or_default()
-                        .push((request.chunk, request.seq));
-                    Status::Ok
+            let admitted = self.admit_sync(request);
+            if let Ok(Some(disk)) = admitted {
+                if let Some(learner_state) = self.replicas.learner_state(request.chunk) {
+                    learner_state.sync_started();
                 }
-            };
-            results.push((request.chunk, status));
+                let batch = self.work.batch_of(disk, request.chunk);
+                local.entry(batch).or_default().push((request.chunk, request.seq));
+            }
+            results.push((request.chunk, admitted.err().unwrap_or(Status::Ok)));
         }
         let wants_digest = match (digest, chunks, results.first()) {
             (true, [request], Some((_, Status::Ok))) => Some(request.chunk),
@@ -332,16 +278,16 @@ impl Core {
             let ids = chunks.iter().map(|(chunk, _)| *chunk).collect();
             let is_background = chunks.iter().all(|(chunk, _)| self.is_idle_backfill(*chunk));
             let work = DiskWork::ForwardSync { job, chunks: ids };
-            self.work.disk_as(is_background, disk, work, DiskOp::Sync { chunks }, out);
+            self.work.disk_as(is_background, disk, work, DiskOp::Sync { chunks });
         }
         if let Some(chunk) = wants_digest
             && let Some(replica) = self.replicas.get_mut(&chunk)
         {
             replica.suspect_base = true;
             let work = DiskWork::ForwardDigest { job };
-            self.work.disk(replica.disk, work, DiskOp::Digest { chunk }, out);
+            self.work.disk(replica.disk, work, DiskOp::Digest { chunk });
         }
-        self.complete_forward_sync(job, out);
+        self.complete_forward_sync(job);
     }
 
     /// Checks one chunk of a FORWARD_SYNC. Returns the disk to sync, or `None` if the replica has no file yet.
@@ -354,29 +300,20 @@ impl Core {
             return Err(Status::WrongChunkVersion);
         }
         if replica.version < request.version || !replica.takes_part() {
-            return Err(if replica.state == MemberState::Failed {
-                Status::DiskFailed
-            } else {
-                Status::NotServing
-            });
+            let has_failed = replica.state == MemberState::Failed;
+            return Err(if has_failed { Status::DiskFailed } else { Status::NotServing });
         }
         replica.commit(request.committed);
         Ok(replica.has_file.then_some(replica.disk))
     }
 
-    pub(crate) fn forward_sync_on_disk(
-        &mut self,
-        job: JobId,
-        chunks: &[ChunkId],
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn forward_sync_on_disk(&mut self, job: JobId, chunks: &[ChunkId], done: &DiskDone) {
         for (chunk, result) in sync_results(chunks, done) {
             let status = match result {
                 Ok(()) => continue,
                 Err(DiskFault::NoSpace) => Status::NoSpace,
                 Err(fault) => {
-                    self.fail_replica(chunk, fault, out);
+                    self.fail_replica(chunk, fault);
                     Status::DiskFailed
                 }
             };
@@ -385,17 +322,17 @@ impl Core {
                 part.1 = status;
             }
         }
-        self.forward_sync_part(job, None, out);
+        self.forward_sync_part(job, None);
         for chunk in chunks {
             let waited =
                 self.replicas.learner_state(*chunk).map(LearnerState::sync_finished).unwrap_or_default();
-            self.sync_waited(waited, out);
+            self.sync_waited(waited);
         }
     }
 
     /// Starts one sync for all requests that were queued behind the previous one. Those that want a digest or name
     /// another version follow it.
-    fn sync_waited(&mut self, waited: Vec<(CallToken, ForwardSyncChunk, bool)>, out: &mut Vec<Effect>) {
+    fn sync_waited(&mut self, waited: Vec<(CallToken, ForwardSyncChunk, bool)>) {
         let plain = waited.iter().filter(|(_, _, digest)| !digest);
         let newest =
             plain.map(|(_, request, _)| *request).max_by_key(|request| (request.version, request.seq));
@@ -407,29 +344,24 @@ impl Core {
             waited.into_iter().partition(|(_, request, digest)| joins(request, *digest));
         if let Some(newest) = newest {
             let calls = joined.into_iter().map(|(call, _, _)| call).collect();
-            self.begin_forward_sync(calls, &[newest], false, out);
+            self.begin_forward_sync(calls, &[newest], false);
         }
         for (call, request, digest) in rest {
-            self.forward_sync(call, &[request], digest, out);
+            self.forward_sync(call, &[request], digest);
         }
     }
 
-    pub(crate) fn forward_sync_part(&mut self, job: JobId, digest: Option<u128>, out: &mut Vec<Effect>) {
+    pub(crate) fn forward_sync_part(&mut self, job: JobId, digest: Option<u128>) {
         let sync = self.data.forward_syncs.awaiting(job);
         sync.waits = sync.waits.checked_sub(1).expect("F2: each disk operation has one result");
         sync.digest = sync.digest.or(digest);
-        self.complete_forward_sync(job, out);
+        self.complete_forward_sync(job);
     }
 
-    fn complete_forward_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.data.forward_syncs.awaiting(job).waits > 0 {
-            return;
-        }
-        if let Some(sync) = self.data.forward_syncs.remove(job) {
-            let results: Vec<Status> = sync.results.into_iter().map(|(_, status)| status).collect();
-            for call in sync.calls {
-                send_reply(call, Reply::Synced { results: results.clone(), digest: sync.digest }, out);
-            }
+    fn complete_forward_sync(&mut self, job: JobId) {
+        if let Some(sync) = self.data.forward_syncs.finish_if(job, |sync| sync.waits == 0) {
+            let results = sync.results.into_iter().map(|(_, status)| status).collect();
+            self.work.reply_all(sync.calls, &Reply::Synced { results, digest: sync.digest });
         }
     }
 }
@@ -449,17 +381,4 @@ pub(super) fn sync_results(chunks: &[ChunkId], done: &DiskDone) -> Vec<(ChunkId,
         _ => Err(DiskFault::Io),
     };
     chunks.iter().enumerate().map(|(at, &chunk)| (chunk, one(at))).collect()
-}
-
-fn unresponsiveness(reply: &PeerReply) -> Option<Suspicion> {
-    match reply {
-        PeerReply::Unresponsive => Some(Suspicion::Silent),
-        PeerReply::Dead => Some(Suspicion::RefusedUnix),
-        PeerReply::Ok
-        | PeerReply::Durable
-        | PeerReply::Compared(_)
-        | PeerReply::RepairData { .. }
-        | PeerReply::Synced { .. }
-        | PeerReply::Refused(_) => None,
-    }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dfs_proto::chunk::{Capability, ForwardKind, ForwardMeta, Given, Member, WriteMeta};
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Seq};
+use dfs_proto::ids::{ChunkVersion, Seq};
 use dfs_proto::note::FileNote;
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -11,13 +11,13 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::data::primary::NewWrite;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Input, ReplicaHeader, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Input, ReplicaHeader, Reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::dedup::{Done, OpSeen};
 use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
 use crate::core::replica::seq_window::WINDOW;
 use crate::core::replica::{MemberState, Replica, check_primary};
-use crate::core::work::DiskWork;
+use crate::core::work::{ClientWrite, DiskWork};
 
 /// Largest span of sequence numbers in flight. It is half the window, so that a member never drops a number that may
 /// still arrive.
@@ -34,32 +34,18 @@ pub(crate) struct ReadyWrite {
 }
 
 impl Core {
-    pub(crate) fn client_write(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        meta: WriteMeta,
-        payload: Bytes,
-        durable: Option<ChunkVersion>,
-        out: &mut Vec<Effect>,
-    ) {
-        // Punching holes is how a full disk regains space.
-        let fits = meta.zeros;
-        self.take_write(now, (call, meta, payload), durable, fits, out);
-    }
-
     /// Validates and deduplicates a write, then starts or queues it. `fits` means that the local disk is known to have
     /// space for it.
-    fn take_write(
+    pub(crate) fn take_write(
         &mut self,
         now: Micros,
-        (call, meta, payload): (CallToken, WriteMeta, Bytes),
+        write: ClientWrite,
         durable: Option<ChunkVersion>,
         fits: bool,
-        out: &mut Vec<Effect>,
     ) {
+        let ClientWrite { call, meta, payload } = write;
         if let Err(status) = self.admit_write(now, &meta) {
-            return self.refuse_write(now, call, meta.capability.chunk, status, out);
+            return self.refuse_write(now, call, meta.capability.chunk, status);
         }
         let chunk = meta.capability.chunk;
         let replica = self.replicas.get_mut(&chunk).expect("an admitted write has a replica");
@@ -73,13 +59,13 @@ impl Core {
             OpSeen::New => {}
             OpSeen::Applied(Done { seq, size_epoch }) => {
                 let truncated = (size_epoch < replica.size_epoch).then_some(size_epoch);
-                return send_reply(call, Reply::Written { chunk, seq, truncated }, out);
+                return self.work.reply(call, Reply::Written { chunk, seq, truncated });
             }
-            OpSeen::Refused => return refuse(call, Status::Invalid, out),
+            OpSeen::Refused => return self.work.refuse(call, Status::Invalid),
         }
         if !fits && let Err(status) = self.disks.check_space(replica.disk) {
             if !self.disks.has_reserve(replica.disk) {
-                return self.move_or_refuse(now, (call, meta, payload), status, out);
+                return self.move_or_refuse(now, ClientWrite { call, meta, payload }, status);
             }
             // `Overloaded` rests on an estimate that also counts overwrites and preallocated blocks. Without a fresh
             // measurement, a disk just above its limit would admit only one write per periodic measurement.
@@ -87,8 +73,8 @@ impl Core {
             let min_free = limit.map(|limit| limit + self.data.checking_bytes);
             self.data.checking_bytes += payload.len() as u64;
             let op = DiskOp::Fits { chunk, ranges: meta.ranges.clone(), min_free };
-            let work = DiskWork::SpaceCheck { call, meta: Box::new(meta), payload, status };
-            return self.work.disk(replica.disk, work, op, out);
+            let work = DiskWork::SpaceCheck { write: Box::new(ClientWrite { call, meta, payload }), status };
+            return self.work.disk(replica.disk, work, op);
         }
         let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX);
         self.heat.record(now, chunk, Access::Write, bytes);
@@ -96,48 +82,36 @@ impl Core {
         let calls = vec![call];
         if primary.must_wait(&blocks) {
             if primary.queue.len() >= IN_FLIGHT_MAX {
-                return refuse(call, Status::Overloaded, out);
+                return self.work.refuse(call, Status::Overloaded);
             }
             primary.queue.push_back(Waiting::Write { calls, meta: Box::new(meta), payload, blocks });
         } else {
             // If earlier writes may have been lost, the client's SYNC must report that (F2).
             let durable = durable.is_some_and(|since| replica.lossy <= since);
-            self.begin_write(now, ReadyWrite { meta, payload, blocks, calls, durable }, out);
+            self.begin_write(now, ReadyWrite { meta, payload, blocks, calls, durable });
         }
     }
 
     /// Continues a write after a nearly full disk has checked it. `status` is the refusal if it does not fit.
-    pub(crate) fn space_checked(
-        &mut self,
-        now: Micros,
-        (call, meta, payload): (CallToken, WriteMeta, Bytes),
-        status: Status,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
-        self.data.checking_bytes -= payload.len() as u64;
+    pub(crate) fn space_checked(&mut self, now: Micros, write: ClientWrite, status: Status, done: &DiskDone) {
+        self.data.checking_bytes -= write.payload.len() as u64;
         match done {
-            DiskDone::Done => self.take_write(now, (call, meta, payload), None, true, out),
-            _ => self.move_or_refuse(now, (call, meta, payload), status, out),
+            DiskDone::Done => self.take_write(now, write, None, true),
+            _ => self.move_or_refuse(now, write, status),
         }
     }
 
     /// Handles a write that does not fit on its replica's disk. It waits if the replica can move to another.
-    fn move_or_refuse(
-        &mut self,
-        now: Micros,
-        (call, meta, payload): (CallToken, WriteMeta, Bytes),
-        status: Status,
-        out: &mut Vec<Effect>,
-    ) {
+    fn move_or_refuse(&mut self, now: Micros, write: ClientWrite, status: Status) {
+        let ClientWrite { call, meta, payload } = write;
         let chunk = meta.capability.chunk;
         let is_moving = self.make_room(now, chunk);
         // The replica may have changed its disk just now, or while the old one checked the write.
         let has_space = self.replicas.get(&chunk).is_some_and(|it| self.disks.check_space(it.disk).is_ok());
         match is_moving {
             Ok(true) => self.park_for_move(chunk, Input::Write { call, meta, payload, durable: None }),
-            Ok(false) => refuse(call, if has_space { Status::Overloaded } else { status }, out),
-            Err(status) => refuse(call, status, out),
+            Ok(false) => self.work.refuse(call, if has_space { Status::Overloaded } else { status }),
+            Err(status) => self.work.refuse(call, status),
         }
     }
 
@@ -156,7 +130,12 @@ impl Core {
         }
         let me = self.node.me().ok_or(Status::NotServing)?;
         if !meta.create.is_empty() {
-            self.create_for_write(cap, &meta.create, meta.note.as_ref())?;
+            // The first write's capability is L5's confirmation. It names the members and their boot ids, so another
+            // incarnation creates nothing.
+            let Capability { chunk, version, config, open_num, size_epoch, ino, index, .. } = *cap;
+            let new =
+                Replica { chunk, version, config, open_num, size_epoch, ino, index, ..Replica::default() };
+            self.create_replica(new, &meta.create, cap.given(), meta.note.as_ref())?;
         }
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
         check_primary(&replica, me.server, cap.version, cap.config)?;
@@ -165,31 +144,14 @@ impl Core {
         self.check_writable(cap.chunk)
     }
 
-    /// Creates the replica of a new chunk. The first write's capability is L5's confirmation. It names the members and
-    /// their boot ids, so another incarnation creates nothing.
-    fn create_for_write(
+    /// Adds the replica as a member of a new chunk's first configuration, unless it exists.
+    pub(super) fn create_replica(
         &mut self,
-        cap: &Capability,
+        mut new: Replica,
         members: &[Member],
+        given: Given,
         note: Option<&FileNote>,
     ) -> Result<(), Status> {
-        let config = NewChunk {
-            chunk: cap.chunk,
-            version: cap.version,
-            config: cap.config,
-            open_num: cap.open_num,
-            size_epoch: cap.size_epoch,
-            ino: cap.ino,
-            index: cap.index,
-            members,
-            given: cap.given(),
-            note,
-        };
-        self.create_replica(&config)
-    }
-
-    /// Creates a replica as a member of a new chunk's first configuration, unless it exists.
-    pub(super) fn create_replica(&mut self, new: &NewChunk<'_>) -> Result<(), Status> {
         let me = self.node.me().ok_or(Status::NotServing)?;
         if self.replicas.is_fenced_out(new.chunk, new.version) {
             return Err(Status::WrongChunkVersion);
@@ -205,46 +167,35 @@ impl Core {
         }
         // An older capability may name this server although it was excluded from the replica set before it registered. The master reports
         // exclusions only for chunks that a server holds.
-        if !self.node.lease().was_issued_since(new.given) {
+        if !self.node.lease().was_issued_since(given) {
             return Err(Status::BadCapability);
         }
-        if !new.members.contains(&me) {
+        if !members.contains(&me) {
             return Err(Status::NotServing);
         }
-        if new.members.iter().filter(|member| member.server == me.server).count() > 1 {
+        if members.iter().filter(|member| member.server == me.server).count() > 1 {
             return Err(Status::Invalid);
         }
-        let disk = self.disks.choose_for_new()?;
-        let mut replica = Replica::empty(new.chunk, disk);
-        replica.version = new.version;
-        replica.config = new.config;
-        replica.open_num = new.open_num;
-        replica.size_epoch = new.size_epoch;
-        replica.ino = new.ino;
-        replica.index = new.index;
-        replica.note = new.note.cloned().map(Box::new);
-        replica.members = new.members.to_vec();
-        replica.state = MemberState::Active;
-        if replica.is_primary(me.server) {
-            let mut primary = PrimaryState::starting_at(Seq(0));
-            primary.uncreated = new.members.iter().skip(1).map(|member| member.server).collect();
-            replica.primary = Some(Box::new(primary));
+        new.disk = self.disks.choose_for_new()?;
+        new.note = note.cloned().map(Box::new);
+        new.members = members.to_vec();
+        new.state = MemberState::Active;
+        if new.is_primary(me.server) {
+            let uncreated = members.iter().skip(1).map(|member| member.server).collect();
+            new.primary = Some(Box::new(PrimaryState { uncreated, ..PrimaryState::default() }));
         }
-        self.replicas.insert(replica);
+        self.replicas.insert(new);
         Ok(())
     }
 
     /// Assigns a write its sequence number and sends it. First repeats the checks whose results can change while it
     /// waits.
-    pub(crate) fn begin_write(&mut self, now: Micros, write: ReadyWrite, out: &mut Vec<Effect>) {
+    pub(crate) fn begin_write(&mut self, now: Micros, write: ReadyWrite) {
         let ReadyWrite { meta, payload, blocks, calls, durable } = write;
         let cap = meta.capability;
         let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_capacity(&meta));
         if let Err(status) = ready {
-            for call in calls {
-                refuse(call, status, out);
-            }
-            return;
+            return self.work.reply_all(calls, &Reply::Failed(status));
         }
         let replica = self.replicas.get_mut(&cap.chunk).expect("a checked write has a replica");
         replica.reopen(cap.open_num);
@@ -258,7 +209,7 @@ impl Core {
         let seq = primary.last;
         let forward = forward_of(meta, seq, replica);
         let op = disk_op(create, forward.clone(), payload.clone());
-        self.send_write(NewWrite { meta: forward, payload, blocks, calls, durable }, op, out);
+        self.send_write(NewWrite { meta: forward, payload, blocks, calls, durable }, op);
     }
 
     /// Checks that the chunk still accepts the write, and has capacity for another one in flight.
@@ -279,20 +230,6 @@ impl Core {
             Ok(())
         }
     }
-}
-
-/// The first configuration of a chunk.
-pub(super) struct NewChunk<'a> {
-    pub(super) chunk: ChunkId,
-    pub(super) version: ChunkVersion,
-    pub(super) config: ConfigNum,
-    pub(super) open_num: dfs_proto::ids::OpenNum,
-    pub(super) size_epoch: dfs_proto::ids::SizeEpoch,
-    pub(super) ino: dfs_proto::ids::Ino,
-    pub(super) index: dfs_proto::units::ChunkIndex,
-    pub(super) members: &'a [Member],
-    pub(super) given: Given,
-    pub(super) note: Option<&'a FileNote>,
 }
 
 /// Refuses a write that was issued before the last truncation or finalization.

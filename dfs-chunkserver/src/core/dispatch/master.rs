@@ -9,7 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, Effect, Reply};
 use crate::core::work::timers::Timer;
 
 /// How long ended sessions and removed replicas are remembered. It exceeds the longest session lease (the master's
@@ -21,29 +21,29 @@ const HIGH_WATER_MS: u64 = 10_000;
 impl Core {
     /// Starts a registration. The master may be a new one, and replica sets may have excluded this server, so every
     /// replica must be confirmed again.
-    pub(super) fn registered(&mut self, now: Micros, body: &Registered, out: &mut Vec<Effect>) {
+    pub(super) fn registered(&mut self, now: Micros, body: &Registered) {
         if !self.node.register(body) {
             return;
         }
         if !(body.continued && planted!(ContinueSkipsEvent)) {
             self.replicas.require_confirmation();
         }
-        self.persist_high_water(out);
+        self.persist_high_water();
         self.evict_expired(now);
         self.start_scrubs(now);
     }
 
-    pub(super) fn heartbeat_reply(&mut self, now: Micros, body: &HeartbeatReply, out: &mut Vec<Effect>) {
+    pub(super) fn heartbeat_reply(&mut self, now: Micros, body: &HeartbeatReply) {
         if self.node.is_stopped() || self.node.obey(body.term).is_err() {
             return;
         }
         if !self.node.accept_heartbeat(body) {
-            out.push(Effect::Reregister);
+            self.work.emit(Effect::Reregister);
             return;
         }
 
         for (number, event) in &body.events {
-            self.take_event(now, *number, event, out);
+            self.take_event(now, *number, event);
         }
         // A full batch may leave events for the next reply. The lease must not be used before all are applied.
         if body.events.len() < COMMAND_BATCH {
@@ -59,34 +59,34 @@ impl Core {
     }
 
     /// Applies pushed events. Those after a gap are left to the next heartbeat reply, which carries them all.
-    pub(super) fn apply_pushed(&mut self, now: Micros, call: CallToken, body: &Apply, out: &mut Vec<Effect>) {
-        if let Err(status) = self.node.obey(body.term) {
-            return refuse(call, status, out);
-        }
+    pub(super) fn apply_pushed(&mut self, now: Micros, call: CallToken, body: &Apply) -> Result<(), Status> {
+        self.node.obey(body.term)?;
         if self.node.is_stopped() || !self.node.lease().is_registered_at(body.term) {
-            return refuse(call, Status::NotServing, out);
+            return Err(Status::NotServing);
         }
         for (number, event) in &body.events {
             if *number > self.applied_events() + 1 {
                 break;
             }
-            self.take_event(now, *number, event, out);
+            self.take_event(now, *number, event);
         }
-        send_reply(call, Reply::Applied { applied: self.applied_events() }, out);
+        let applied = self.applied_events();
+        self.work.reply(call, Reply::Applied { applied });
+        Ok(())
     }
 
-    fn take_event(&mut self, now: Micros, number: u64, event: &ServerEvent, out: &mut Vec<Effect>) {
+    fn take_event(&mut self, now: Micros, number: u64, event: &ServerEvent) {
         if !self.node.accept_event(number) {
             return;
         }
         match event {
             ServerEvent::Active(config) => {
-                if self.become_active(config, out) {
-                    self.members_changed(now, config.chunk, out);
+                if self.become_active(config) {
+                    self.members_changed(now, config.chunk);
                 }
             }
             ServerEvent::NotMember { chunk, version, config } => {
-                self.become_removed(*chunk, *version, *config, out);
+                self.become_removed(*chunk, *version, *config);
             }
             ServerEvent::SessionEnded { session } => self.end_session(now, *session),
             ServerEvent::SessionsEnded { sessions } => {

@@ -3,14 +3,14 @@
 //! Their replicas without unsynced data are intact, and can still be read, fenced and copied. A write is refused before
 //! any member applies it. The master is told, so that it can continue the chunk on writable members.
 
-use dfs_proto::control::{DiskState, ReportTrouble};
+use dfs_proto::control::DiskState;
 use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::{SuspectReport, Suspicion};
+use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskIx, Effect, refuse};
+use crate::core::io::{CallToken, DiskIx};
 use crate::core::work::timers::Timer;
 
 /// Interval between reports of a chunk. A waiting writer retries many times a second, but the master needs only one
@@ -47,17 +47,13 @@ impl Core {
 
     /// Reports the next batch of replicas on stranded disks, so that the master re-replicates them. If no disk is
     /// writable, the master already knows, and at worst counts these twice.
-    pub(crate) fn report_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
+    pub(crate) fn report_stranded(&mut self, now: Micros) {
         let disks: Vec<DiskIx> = self.disks.all().filter(|disk| self.is_stranded(*disk)).collect();
         if disks.is_empty() {
             return;
         }
-        let scanned: Vec<(ChunkId, DiskIx)> = self
-            .replicas
-            .ascending(self.faults.stranded_cursor)
-            .take(STRANDED_SCAN)
-            .map(|replica| (replica.chunk, replica.disk))
-            .collect();
+        let ahead = self.replicas.ascending(self.faults.stranded_cursor).take(STRANDED_SCAN);
+        let scanned: Vec<(ChunkId, DiskIx)> = ahead.map(|replica| (replica.chunk, replica.disk)).collect();
         let stranded = scanned.iter().filter(|(_, disk)| disks.contains(disk)).map(|(chunk, _)| *chunk);
         let stranded: Vec<ChunkId> = stranded.take(STRANDED_BATCH).collect();
         let last = if stranded.len() == STRANDED_BATCH {
@@ -74,16 +70,8 @@ impl Core {
         };
         self.faults.stranded_cursor = next;
         self.timers.add(now.plus_ms(wait), Timer::Stranded);
-        let Some(me) = self.node.me() else { return };
-        let report = |chunk| SuspectReport {
-            server: me.server,
-            boot: me.boot,
-            chunk: Some(chunk),
-            what: Suspicion::Stranded,
-        };
         if !stranded.is_empty() {
-            let reports = stranded.into_iter().map(report).collect();
-            out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
+            self.report_own(stranded.into_iter().map(|chunk| (chunk, Suspicion::Stranded)));
         }
     }
 
@@ -102,28 +90,18 @@ impl Core {
     }
 
     /// Refuses a write. If the cause is a read-only disk, also reports that to the master.
-    pub(crate) fn refuse_write(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        chunk: ChunkId,
-        status: Status,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn refuse_write(&mut self, now: Micros, call: CallToken, chunk: ChunkId, status: Status) {
         if status == Status::DiskFailed {
-            self.report_read_only(now, chunk, out);
+            self.report_read_only(now, chunk);
         }
-        refuse(call, status, out);
+        self.work.refuse(call, status);
     }
 
-    fn report_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(me) = self.node.me() else { return };
-        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < REPORT_EVERY_MS) {
-            return;
+    fn report_read_only(&mut self, now: Micros, chunk: ChunkId) {
+        let last = self.faults.reported_read_only.get(&chunk);
+        if self.node.me().is_some() && last.is_none_or(|at| now.ms_since(*at) >= REPORT_EVERY_MS) {
+            self.faults.reported_read_only.insert(chunk, now);
+            self.report_own([(chunk, Suspicion::ReadOnly)]);
         }
-        self.faults.reported_read_only.insert(chunk, now);
-        let what = Suspicion::ReadOnly;
-        let report = SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what };
-        out.push(Effect::Trouble(ReportTrouble { reports: vec![report], failed: Vec::new() }));
     }
 }

@@ -10,14 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
-use dfs_proto::meta::{SuspectReport, Suspicion};
+use dfs_proto::meta::Suspicion;
 use dfs_proto::units::Micros;
 
 use super::Faults;
 use crate::core::Core;
-use crate::core::io::{DiskDone, DiskFault, DiskIx, DiskOp, Effect};
+use crate::core::io::{DiskDone, DiskFault, DiskIx, DiskOp};
 use crate::core::replica::MemberState;
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
@@ -47,12 +46,11 @@ struct Suspect {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
+    /// No recheck has found anything yet.
     New,
     /// The last recheck started the repair of `count` blocks from `first` on.
-    Repairing {
-        first: u32,
-        count: usize,
-    },
+    Repairing { first: u32, count: usize },
+    /// The replica has failed, because it could not be read.
     Unreadable,
     /// Readable again, and waiting for a recovery.
     Offered,
@@ -80,12 +78,11 @@ impl Core {
         let suspects = &self.faults.rechecks.suspects;
         if suspects.len() < SUSPECTS_MAX
             && !suspects.contains_key(&chunk)
-            && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
+            && let Some(disk) = self.disk_of(chunk)
         {
-            self.enqueue(
-                chunk,
-                Suspect { disk, due, pause_ms: PAUSE_MIN_MS, stage: Stage::New, is_outdated: false },
-            );
+            let suspect =
+                Suspect { disk, due, pause_ms: PAUSE_MIN_MS, stage: Stage::New, is_outdated: false };
+            self.enqueue(chunk, suspect);
         }
     }
 
@@ -110,18 +107,18 @@ impl Core {
     }
 
     /// Starts the disk's next recheck that is due.
-    pub(crate) fn next_recheck(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
+    pub(crate) fn next_recheck(&mut self, now: Micros, disk: DiskIx) {
         let due = (disk, Micros(0), ChunkId(0))..=(disk, now, ChunkId(u64::MAX));
         while !self.faults.rechecks.running.contains(&disk)
             && !self.node.is_stopped()
             && let Some(&key) = self.faults.rechecks.queue.range(due.clone()).next()
         {
             self.faults.rechecks.queue.remove(&key);
-            self.start_recheck(now, key.2, out);
+            self.start_recheck(now, key.2);
         }
     }
 
-    fn start_recheck(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn start_recheck(&mut self, now: Micros, chunk: ChunkId) {
         let suspect = self.faults.rechecks.suspects[&chunk];
         let replica =
             self.replicas.get(&chunk).filter(|replica| replica.has_file && replica.disk == suspect.disk);
@@ -139,11 +136,11 @@ impl Core {
                 let disk = suspect.disk;
                 self.faults.rechecks.suspects.insert(chunk, Suspect { is_outdated: false, ..suspect });
                 self.faults.rechecks.running.insert(disk);
-                self.work.disk(disk, DiskWork::Recheck { disk, chunk, of }, DiskOp::Examine { chunk }, out);
+                self.work.disk(disk, DiskWork::Recheck { disk, chunk, of }, DiskOp::Examine { chunk });
             }
             (MemberState::Fenced | MemberState::Unconfirmed, stage) => {
                 if stage == Stage::Offered {
-                    self.request_recovery(chunk, out);
+                    self.report_own([(chunk, Suspicion::Missing)]);
                 }
                 self.postpone_recheck(now, chunk, suspect, stage);
             }
@@ -159,35 +156,26 @@ impl Core {
         (disk, chunk): (DiskIx, ChunkId),
         of: (ChunkVersion, ConfigNum),
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) {
         self.faults.rechecks.running.remove(&disk);
         if let Some(&suspect) = self.faults.rechecks.suspects.get(&chunk) {
             let replica = self.replicas.get(&chunk).filter(|replica| (replica.version, replica.config) == of);
-            let next = match (replica.map(|replica| replica.state), done) {
-                (
-                    Some(MemberState::Active | MemberState::Reconfirming),
-                    DiskDone::Examined { is_altered: true, .. },
-                ) => {
-                    self.fail_replica(chunk, DiskFault::Io, out);
+            let is_member = replica.as_ref().is_some_and(|replica| replica.is_member());
+            let has_failed = replica.is_some_and(|replica| replica.state == MemberState::Failed);
+            let next = match done {
+                DiskDone::Examined { is_altered: true, .. } if is_member => {
+                    self.fail_replica(chunk, DiskFault::Io);
                     None
                 }
-                (Some(MemberState::Active | MemberState::Reconfirming), DiskDone::Examined { bad, .. })
-                    if !suspect.is_outdated =>
-                {
-                    self.repair_found_blocks(now, chunk, suspect.stage, bad, out)
+                DiskDone::Examined { bad, .. } if is_member && !suspect.is_outdated => {
+                    self.repair_found_blocks(now, chunk, suspect.stage, bad)
                 }
-                (
-                    Some(MemberState::Active | MemberState::Reconfirming),
-                    DiskDone::Failed(fault @ (DiskFault::Io | DiskFault::Missing)),
-                ) => {
-                    self.fail_replica(chunk, *fault, out);
+                DiskDone::Failed(fault @ (DiskFault::Io | DiskFault::Missing)) if is_member => {
+                    self.fail_replica(chunk, *fault);
                     Some(Stage::Unreadable)
                 }
-                (Some(MemberState::Failed), DiskDone::Examined { .. })
-                    if suspect.stage == Stage::Unreadable =>
-                {
-                    self.offer(chunk, out);
+                DiskDone::Examined { .. } if has_failed && suspect.stage == Stage::Unreadable => {
+                    self.offer(chunk);
                     Some(Stage::Offered)
                 }
                 _ => Some(suspect.stage),
@@ -197,7 +185,7 @@ impl Core {
                 None => self.faults.cancel_recheck(chunk),
             }
         }
-        self.next_recheck(now, disk, out);
+        self.next_recheck(now, disk);
     }
 
     /// Starts the repair of the blocks that a recheck found. Returns the next stage, if another recheck is needed.
@@ -207,28 +195,27 @@ impl Core {
         chunk: ChunkId,
         before: Stage,
         bad: &[u32],
-        out: &mut Vec<Effect>,
     ) -> Option<Stage> {
         if bad.is_empty()
             && matches!(before, Stage::Repairing { .. })
-            && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
+            && let Some(disk) = self.disk_of(chunk)
         {
             // Damage to many blocks may have reached the header and the table, which reads take from memory.
-            self.work.disk(disk, DiskWork::ScrubHead { disk }, DiskOp::Scrub { chunk, from: None }, out);
+            self.work.disk(disk, DiskWork::ScrubHead { disk }, DiskOp::Scrub { chunk, from: None });
         }
         let stage = Stage::Repairing { first: *bad.first()?, count: bad.len() };
         let known = self.damage.count(chunk);
         if stage == before && known == 0 {
             // Other members supplied these blocks, and the disk lost them again.
-            self.fail_replica(chunk, DiskFault::Io, out);
+            self.fail_replica(chunk, DiskFault::Io);
             return None;
         }
-        self.blocks_found(now, chunk, bad, out);
+        self.blocks_found(now, chunk, bad);
         (stage != before && self.damage.count(chunk) > known).then_some(stage)
     }
 
     /// Returns a failed replica to the next recovery. It has every acknowledged write, because it is still a member.
-    fn offer(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn offer(&mut self, chunk: ChunkId) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         log::warn!(chunk:%; "the failed replica is readable again; requesting a recovery");
         if replica.is_coded {
@@ -241,13 +228,6 @@ impl Core {
             self.replicas.raise_fence(chunk, next);
         }
         self.faults.lost.remove(&chunk);
-        self.request_recovery(chunk, out);
-    }
-
-    fn request_recovery(&self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(me) = self.node.me() else { return };
-        let what = Suspicion::Missing;
-        let report = SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what };
-        out.push(Effect::Trouble(ReportTrouble { reports: vec![report], failed: Vec::new() }));
+        self.report_own([(chunk, Suspicion::Missing)]);
     }
 }

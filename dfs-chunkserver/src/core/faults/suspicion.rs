@@ -14,15 +14,8 @@ use crate::core::work::timers::Timer;
 const REMIND_MS: u64 = 1_000;
 
 impl Core {
-    pub(crate) fn suspect(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        member: Member,
-        what: Suspicion,
-        out: &mut Vec<Effect>,
-    ) {
-        self.suspect_of(now, [chunk].into_iter(), member, what, out);
+    pub(crate) fn suspect(&mut self, now: Micros, chunk: ChunkId, member: Member, what: Suspicion) {
+        self.suspect_of(now, [chunk].into_iter(), member, what);
     }
 
     /// Reports a member as suspect for each of the chunks.
@@ -32,7 +25,6 @@ impl Core {
         chunks: impl Iterator<Item = ChunkId>,
         member: Member,
         what: Suspicion,
-        out: &mut Vec<Effect>,
     ) {
         let Member { server, boot } = member;
         let report = |chunk| SuspectReport { server, boot, chunk: Some(chunk), what };
@@ -41,7 +33,7 @@ impl Core {
             self.remind_later(now, chunk);
         }
         if !reports.is_empty() {
-            out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
+            self.work.emit(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
         }
     }
 

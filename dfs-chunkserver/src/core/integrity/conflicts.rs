@@ -9,36 +9,26 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Reply};
+use crate::core::replica::primary_state::PrimaryState;
 use crate::core::replica::{MemberState, check_serving};
 use crate::core::work::DiskWork;
 
 impl Core {
-    pub(crate) fn replica_blocks(
+    pub(crate) fn compare_step(
         &mut self,
         now: Micros,
         call: CallToken,
-        request: ReplicaBlocks,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Err(status) = self.begin_blocks(now, call, request, out) {
-            refuse(call, status, out);
-        }
-    }
-
-    fn begin_blocks(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        request: ReplicaBlocks,
-        out: &mut Vec<Effect>,
+        body: ReplicaBlocks,
     ) -> Result<(), Status> {
-        let ReplicaBlocks { term, chunk, version, action } = request;
+        let ReplicaBlocks { term, chunk, version, action } = body;
         self.node.obey(term)?;
         let me = self.node.me().filter(|_| !self.node.is_stopped()).ok_or(Status::NotServing)?;
         let op = match action {
             BlocksAction::Pause => {
-                return self.pause_writes(now, chunk, version).map(|()| reply(call, DiskDone::Done, out));
+                self.pause_writes(now, chunk, version)?;
+                self.work.reply(call, reply_of(DiskDone::Done));
+                return Ok(());
             }
             BlocksAction::Hash => DiskOp::Hash {
                 chunk,
@@ -64,7 +54,7 @@ impl Core {
         };
         if matches!(op, DiskOp::ReleaseBlocks { .. } | DiskOp::ReadContents { saved: Some(_), .. }) {
             // The replica may have left the disk that has the file.
-            self.search_saved_blocks(call, DiskIx(0), op, out);
+            self.search_saved_blocks(call, DiskIx(0), op);
             return Ok(());
         }
         let fence = self.replicas.fence(chunk);
@@ -77,7 +67,7 @@ impl Core {
             return Err(Status::WrongChunkVersion);
         }
         replica.disk_ops += 1;
-        self.work.disk(replica.disk, DiskWork::Blocks { call, chunk }, op, out);
+        self.work.disk(replica.disk, DiskWork::Blocks { call, chunk }, op);
         Ok(())
     }
 
@@ -85,57 +75,47 @@ impl Core {
         let replica = self.replicas.get(&chunk).ok_or(Status::NoChunk)?;
         check_serving(&replica, version)?;
         self.restrictions.pause(now, chunk, version);
-        let is_busy = replica
-            .primary
-            .as_ref()
-            .is_some_and(|primary| !primary.in_flight.is_empty() || !primary.queue.is_empty());
+        let is_busy = replica.primary.as_deref().is_some_and(PrimaryState::has_writes);
         if is_busy { Err(Status::Busy) } else { Ok(()) }
     }
 
-    pub(crate) fn blocks_on_disk(
-        &mut self,
-        call: CallToken,
-        chunk: ChunkId,
-        done: DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn blocks_on_disk(&mut self, call: CallToken, chunk: ChunkId, done: DiskDone) {
         // Blocks were replaced, or some may have been.
         if let (DiskDone::Digest(_) | DiskDone::Failed(_), Some(replica)) =
             (&done, self.replicas.get_mut(&chunk))
         {
             replica.set_verified(None);
         }
-        reply(call, done, out);
+        self.work.reply(call, reply_of(done));
     }
 
-    fn search_saved_blocks(&mut self, call: CallToken, disk: DiskIx, op: DiskOp, out: &mut Vec<Effect>) {
-        self.work.disk(disk, DiskWork::SavedBlocks { call, disk, op: Box::new(op.clone()) }, op, out);
+    fn search_saved_blocks(&mut self, call: CallToken, disk: DiskIx, op: DiskOp) {
+        self.work.disk(disk, DiskWork::SavedBlocks { call, disk, op: Box::new(op.clone()) }, op);
     }
 
     pub(crate) fn saved_blocks_searched(
         &mut self,
         call: CallToken,
-        (disk, op): (DiskIx, DiskOp),
+        disk: DiskIx,
+        op: DiskOp,
         done: DiskDone,
-        out: &mut Vec<Effect>,
     ) {
         match (self.disks.all().find(|next| *next > disk), done) {
             (Some(next), DiskDone::Failed(DiskFault::Missing | DiskFault::Io)) => {
-                self.search_saved_blocks(call, next, op, out)
+                self.search_saved_blocks(call, next, op)
             }
-            (_, done) => reply(call, done, out),
+            (_, done) => self.work.reply(call, reply_of(done)),
         }
     }
 }
 
-fn reply(call: CallToken, done: DiskDone, out: &mut Vec<Effect>) {
-    let reply = match done {
-        DiskDone::Done => BlocksReply::Done,
-        DiskDone::Hashes(hashes) => BlocksReply::Hashes(hashes),
-        DiskDone::Contents(blocks) => BlocksReply::Blocks(blocks),
-        DiskDone::Digest(digest) => BlocksReply::Replaced { digest },
-        DiskDone::Failed(fault) => return refuse(call, fault.status(), out),
-        _ => return refuse(call, Status::Io, out),
-    };
-    send_reply(call, Reply::Blocks(reply), out);
+fn reply_of(done: DiskDone) -> Reply {
+    match done {
+        DiskDone::Done => Reply::Blocks(BlocksReply::Done),
+        DiskDone::Hashes(hashes) => Reply::Blocks(BlocksReply::Hashes(hashes)),
+        DiskDone::Contents(blocks) => Reply::Blocks(BlocksReply::Blocks(blocks)),
+        DiskDone::Digest(digest) => Reply::Blocks(BlocksReply::Replaced { digest }),
+        DiskDone::Failed(fault) => Reply::Failed(fault.status()),
+        _ => Reply::Failed(Status::Io),
+    }
 }

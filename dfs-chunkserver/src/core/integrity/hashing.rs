@@ -11,7 +11,7 @@ use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use super::scrub::{PAUSE_MS, may_scrub};
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskIx, DiskOp, Reply};
 use crate::core::replica::check_serving;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
@@ -81,79 +81,65 @@ impl Core {
         now: Micros,
         call: CallToken,
         request: HashReplicas,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Err(status) = self.node.obey(request.term) {
-            return refuse(call, status, out);
-        }
+    ) -> Result<(), Status> {
+        self.node.obey(request.term)?;
         if request.chunks.len() > COMMAND_BATCH {
-            return refuse(call, Status::TooLarge, out);
+            return Err(Status::TooLarge);
         }
         let (mut disks, mut results) = (BTreeMap::<DiskIx, DiskQueue>::new(), Vec::new());
         for (at, (chunk, version)) in request.chunks.iter().enumerate() {
-            results.push(
-                match self.replicas.get(chunk).filter(|replica| check_serving(replica, *version).is_ok()) {
-                    None => ReplicaHash::Unavailable,
-                    Some(replica) if !replica.has_file => {
-                        ReplicaHash::Hashed { content: ContentHash::default(), is_corrupt: false }
-                    }
-                    Some(replica) => {
-                        disks.entry(replica.disk).or_default().replicas.push_back(at);
-                        ReplicaHash::Postponed
-                    }
-                },
-            );
+            let replica = self.replicas.get(chunk).filter(|replica| check_serving(replica, *version).is_ok());
+            results.push(match replica {
+                None => ReplicaHash::Unavailable,
+                Some(replica) if !replica.has_file => {
+                    ReplicaHash::Hashed { content: ContentHash::default(), is_corrupt: false }
+                }
+                Some(replica) => {
+                    disks.entry(replica.disk).or_default().replicas.push_back(at);
+                    ReplicaHash::Postponed
+                }
+            });
         }
         let used: Vec<DiskIx> = disks.keys().copied().collect();
         let job = self.hash_jobs.add(HashJob { call, request, until: now.plus_ms(JOB_MS), results, disks });
-        used.into_iter().for_each(|disk| self.hash_next(now, job, disk, out));
-        self.drop_stalled_disks(now, job, out);
+        used.into_iter().for_each(|disk| self.hash_next(now, job, disk));
+        self.drop_stalled_disks(now, job);
+        Ok(())
     }
 
     /// Reports the replicas on stalled disks as unavailable, and schedules the next check.
-    pub(crate) fn drop_stalled_disks(&mut self, now: Micros, id: JobId, out: &mut Vec<Effect>) {
+    pub(crate) fn drop_stalled_disks(&mut self, now: Micros, id: JobId) {
         let Some(HashJob { disks, results, .. }) = self.hash_jobs.get_mut(id) else { return };
         for (_, queue) in disks.extract_if(.., |_, queue| std::mem::replace(&mut queue.is_stalled, true)) {
             queue.replicas.into_iter().for_each(|at| results[at] = ReplicaHash::Unavailable);
         }
         self.timers.add(now.plus_ms(STALL_MS), Timer::HashStall { job: id });
-        self.complete_hashing(id, out);
+        self.complete_hashing(id);
     }
 
     /// Starts a disk's next step, or ends its part of the job.
-    pub(crate) fn hash_next(&mut self, now: Micros, id: JobId, disk: DiskIx, out: &mut Vec<Effect>) {
+    pub(crate) fn hash_next(&mut self, now: Micros, id: JobId, disk: DiskIx) {
         let Some(job) = self.hash_jobs.get_mut(id) else { return };
-        match job
-            .current(disk)
-            .filter(|(_, offset)| (*offset > 0 || now < job.until) && !self.node.is_stopped())
-        {
+        let continues = |offset: u32| (offset > 0 || now < job.until) && !self.node.is_stopped();
+        match job.current(disk).filter(|(_, offset)| continues(*offset)) {
             Some(((chunk, _), offset)) => {
                 let op = DiskOp::Hash { chunk, range: Range { offset, len: IO_MAX }, past_cache: true };
                 // The replica may have moved since the job began.
                 let on = self.replicas.get(&chunk).map_or(disk, |replica| replica.disk);
-                self.work.disk_as(true, on, DiskWork::Hash { job: id, disk }, op, out);
+                self.work.disk_as(true, on, DiskWork::Hash { job: id, disk }, op);
             }
             None => {
                 job.disks.remove(&disk);
-                self.complete_hashing(id, out);
+                self.complete_hashing(id);
             }
         }
     }
 
-    pub(crate) fn hashed(
-        &mut self,
-        now: Micros,
-        id: JobId,
-        disk: DiskIx,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn hashed(&mut self, now: Micros, id: JobId, disk: DiskIx, done: &DiskDone) {
         let Some(job) = self.hash_jobs.get_mut(id) else { return };
         let Some(((chunk, version), _)) = job.current(disk) else { return };
-        let serves = self
-            .replicas
-            .get(&chunk)
-            .is_some_and(|replica| replica.version == version && may_scrub(&replica));
+        let replica = self.replicas.get(&chunk);
+        let serves = replica.is_some_and(|replica| replica.version == version && may_scrub(&replica));
         let hashes = match done {
             DiskDone::Hashes(hashes) if serves => Some(hashes.as_slice()),
             _ => None,
@@ -164,18 +150,17 @@ impl Core {
             let pause_ms = (PAUSE_MS * hashes.len() as u64).div_ceil(STEP_BLOCKS);
             self.timers.add(now.plus_ms(pause_ms), Timer::Hash { job: id, disk });
         } else {
-            self.hash_next(now, id, disk, out);
+            self.hash_next(now, id, disk);
         }
         if hashes.contains(&BlockHash::UNKNOWN) {
             self.recheck(now, chunk);
         }
     }
 
-    fn complete_hashing(&mut self, id: JobId, out: &mut Vec<Effect>) {
-        if self.hash_jobs.get_mut(id).is_some_and(|job| job.disks.is_empty())
-            && let Some(HashJob { call, results, .. }) = self.hash_jobs.remove(id)
+    fn complete_hashing(&mut self, id: JobId) {
+        if let Some(HashJob { call, results, .. }) = self.hash_jobs.remove_if(id, |job| job.disks.is_empty())
         {
-            send_reply(call, Reply::Hashes(ReplicaHashes { results }), out);
+            self.work.reply(call, Reply::Hashes(ReplicaHashes { results }));
         }
     }
 }

@@ -18,12 +18,13 @@ use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use crate::core::Core;
 use crate::core::data::write::disk_op;
-use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, PeerReply, RepairDone};
+use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, PeerReply};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::primary_state::{Local, PrimaryState};
+use crate::core::replica::primary_state::{Ack, Local, PrimaryState};
 use crate::core::replica::repair::{BlockRepair, NextSource};
 use crate::core::replica::{MemberState, base_forward};
 use crate::core::work::{AppliedOp, DiskWork, PeerWork, WriteId};
+use crate::store::RepairOutcome;
 
 /// The first and the longest pause between repair attempts.
 const RETRY_MIN_MS: u64 = 500;
@@ -44,7 +45,7 @@ impl Core {
     }
 
     /// Handles the repair timer: starts the repair of a chunk's corrupt blocks, or requests it from the primary.
-    pub(crate) fn repair_due(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    pub(crate) fn repair_due(&mut self, now: Micros, chunk: ChunkId) {
         self.damage.timer_due(chunk);
         let Some(replica) = self.replicas.get(&chunk) else { return self.damage.remove(chunk) };
         match replica.state {
@@ -60,25 +61,21 @@ impl Core {
             // The master replaces the whole replica. A new leader needs the report again.
             _ if replica.is_coded => {
                 let first = self.damage.runs(chunk, true).first().map(|run| run.offset / BLOCK_SIZE);
-                self.report_corrupt(chunk, first.as_slice(), out);
-                self.retry_repair_later(now, chunk);
+                self.report_corrupt(chunk, first.as_slice());
             }
             Some(first) if first.server != me.server => {
                 let mut ranges = self.damage.runs(chunk, true);
                 ranges.truncate(MEND_RANGES_MAX);
                 let request = AskMend { chunk, version: replica.version, member: me, ranges };
-                out.push(Effect::RequestRepair { to: *first, request });
-                self.retry_repair_later(now, chunk);
+                self.work.emit(Effect::RequestRepair { to: *first, request });
             }
-            _ => {
-                self.start_repair(now, chunk, true, out);
-                self.retry_repair_later(now, chunk);
-            }
+            _ => self.start_repair(now, chunk, true),
         }
+        self.retry_repair_later(now, chunk);
     }
 
     /// Queues a secondary's request for the repair of its corrupt blocks.
-    pub(crate) fn repair_requested(&mut self, now: Micros, request: &AskMend, out: &mut Vec<Effect>) {
+    pub(crate) fn repair_requested(&mut self, now: Micros, request: &AskMend) {
         let Some(me) = self.node.me().filter(|_| !self.node.is_stopped()) else { return };
         let chunk_size = self.node.chunk_size();
         let Some(replica) = self.replicas.get_mut(&request.chunk) else { return };
@@ -98,18 +95,12 @@ impl Core {
                 primary.repair_requests.push((request.member, *range));
             }
         }
-        self.start_repair(now, request.chunk, false, out);
+        self.start_repair(now, request.chunk, false);
     }
 
     /// Starts the chunk's next repair whose blocks are unlocked. The primary's blocks come first, because secondaries
     /// are repaired from them.
-    pub(crate) fn start_repair(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        is_retry: bool,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn start_repair(&mut self, now: Micros, chunk: ChunkId, is_retry: bool) {
         let runs = self.damage.runs(chunk, is_retry);
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
@@ -129,7 +120,7 @@ impl Core {
             (Some(range), Some(&from)) => Some(BlockRepair::of_primary(range, primary.last, from)),
             (Some(range), None) => {
                 self.mark_unrecoverable(chunk, range);
-                return self.after_repair(now, chunk, range, out);
+                return self.after_repair(now, chunk, range);
             }
             (None, _) => {
                 let found = primary.repair_requests.iter().enumerate().find_map(|(at, (member, range))| {
@@ -144,10 +135,10 @@ impl Core {
         let (range, own) = (repair.range(), repair.source().is_some());
         primary.repair = Some(repair);
         if own {
-            return self.fetch(chunk, out);
+            return self.fetch(chunk);
         }
         let work = DiskWork::RepairRead { chunk, version: replica.version };
-        self.work.disk(replica.disk, work, DiskOp::ReadRepairData { chunk, range }, out);
+        self.work.disk(replica.disk, work, DiskOp::ReadRepairData { chunk, range });
     }
 
     fn repair_of(&mut self, chunk: ChunkId, version: ChunkVersion) -> Option<&mut BlockRepair> {
@@ -156,30 +147,20 @@ impl Core {
     }
 
     /// Requests the blocks from the current source.
-    fn fetch(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn fetch(&mut self, chunk: ChunkId) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(repair) = replica.primary.as_ref().and_then(|primary| primary.repair.as_ref()) else {
+        let repair = replica.primary.as_ref().and_then(|primary| primary.repair.as_ref());
+        let Some((source, range)) = repair.and_then(|repair| Some((repair.source()?, repair.range()))) else {
             return;
         };
-        let Some(source) = repair.source() else { return };
-        let meta = ForwardMeta {
-            kind: ForwardKind::Fetch,
-            ranges: vec![repair.range()],
-            ..base_forward(&replica, None)
-        };
+        let meta =
+            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![range], ..base_forward(&replica, None) };
         let work = PeerWork::Fetch { chunk, version: replica.version };
-        self.work.forward(source, work, meta, Bytes::new(), out);
+        self.work.forward(source, work, meta, Bytes::new());
     }
 
     /// Handles the source's reply, or its timeout.
-    pub(crate) fn fetched(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        version: ChunkVersion,
-        reply: PeerReply,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn fetched(&mut self, now: Micros, chunk: ChunkId, version: ChunkVersion, reply: PeerReply) {
         let Some(repair) = self.repair_of(chunk, version).filter(|repair| repair.source().is_some()) else {
             return;
         };
@@ -190,11 +171,11 @@ impl Core {
                 let op = DiskOp::Repair { chunk, offset: range.offset, entries, data, insist };
                 let Some(replica) = self.replicas.get_mut(&chunk) else { return };
                 replica.disk_ops += 1;
-                self.work.disk(replica.disk, DiskWork::RepairPrimary { chunk, version, range }, op, out);
+                self.work.disk(replica.disk, DiskWork::RepairPrimary { chunk, version, range }, op);
             }
             _ => {
                 repair.record_attempt(None);
-                self.next_source(now, chunk, out);
+                self.next_source(now, chunk);
             }
         }
     }
@@ -205,12 +186,11 @@ impl Core {
         now: Micros,
         (chunk, version, range): (ChunkId, ChunkVersion, Range),
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) {
-        let differs = self.record_repair_result(chunk, range, done, out);
+        let differs = self.record_repair_result(chunk, range, done);
         if let Some(repair) = self.repair_of(chunk, version) {
             repair.record_attempt(differs);
-            self.next_source(now, chunk, out);
+            self.next_source(now, chunk);
         }
     }
 
@@ -221,10 +201,9 @@ impl Core {
         chunk: ChunkId,
         range: Range,
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) -> Option<bool> {
         match done {
-            DiskDone::Repaired(RepairDone { repaired, bad, differ }) => {
+            DiskDone::Repaired(RepairOutcome { repaired, bad, differ }) => {
                 let left = bad.iter().chain(differ).copied().collect();
                 self.damage.record_repaired(chunk, range, *repaired, &left);
                 if *repaired > 0 {
@@ -233,7 +212,7 @@ impl Core {
                 Some(!differ.is_empty())
             }
             DiskDone::Failed(fault @ (DiskFault::Io | DiskFault::Missing)) => {
-                self.fail_replica(chunk, *fault, out);
+                self.fail_replica(chunk, *fault);
                 None
             }
             _ => None,
@@ -241,7 +220,7 @@ impl Core {
     }
 
     /// Fetches the blocks that are still corrupt from the next member. After the last member, ends the repair.
-    fn next_source(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn next_source(&mut self, now: Micros, chunk: ChunkId) {
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
@@ -252,12 +231,12 @@ impl Core {
         let is_repaired = self.damage.find_among(chunk, repair.blocks()).is_none();
         match repair.next_source(&others, is_repaired) {
             None => return,
-            Some(NextSource::Fetch) => return self.fetch(chunk, out),
+            Some(NextSource::Fetch) => return self.fetch(chunk),
             Some(NextSource::Repaired) => {}
             Some(NextSource::Postponed) => self.damage.postpone(chunk, range),
             Some(NextSource::Unrecoverable) => self.mark_unrecoverable(chunk, range),
         }
-        self.end_repair(now, chunk, out);
+        self.end_repair(now, chunk);
     }
 
     fn mark_unrecoverable(&mut self, chunk: ChunkId, range: Range) {
@@ -277,62 +256,49 @@ impl Core {
         chunk: ChunkId,
         version: ChunkVersion,
         done: DiskDone,
-        out: &mut Vec<Effect>,
     ) {
         let Some(repair) = self.repair_of(chunk, version) else { return };
         let (range, Some((member, seq))) = (repair.range(), repair.secondary()) else { return };
-        let DiskDone::RepairData { entries, data } = done else { return self.end_repair(now, chunk, out) };
-        self.damage_found(now, chunk, &damaged_of(range, &entries), seq, out);
+        let DiskDone::RepairData { entries, data } = done else { return self.end_repair(now, chunk) };
+        self.damage_found(now, chunk, &damaged_of(range, &entries), seq);
         let Some(replica) = self.replicas.get(&chunk) else { return };
         // Unrecoverable blocks are sent all the same, so that the member stops waiting for them.
         if entries.iter().all(|entry| *entry == LOST) && self.damage.is_repairable(chunk, Some(range)) {
-            return self.end_repair(now, chunk, out);
+            return self.end_repair(now, chunk);
         }
         let kind = ForwardKind::Mend;
         let meta =
             ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..base_forward(&replica, None) };
-        self.work.forward(member, PeerWork::Repair { chunk, version }, meta, data, out);
+        self.work.forward(member, PeerWork::Repair { chunk, version }, meta, data);
     }
 
     /// Ends the repair of a secondary, whatever its reply. If the repair failed, the secondary requests another.
-    pub(crate) fn repair_replied(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        version: ChunkVersion,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn repair_replied(&mut self, now: Micros, chunk: ChunkId, version: ChunkVersion) {
         if self.repair_of(chunk, version).is_some_and(|repair| repair.secondary().is_some()) {
-            self.end_repair(now, chunk, out);
+            self.end_repair(now, chunk);
         }
     }
 
-    fn end_repair(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let primary = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.as_mut());
-        if let Some(repair) = primary.and_then(|primary| primary.repair.take()) {
-            self.after_repair(now, chunk, repair.range(), out);
+    fn end_repair(&mut self, now: Micros, chunk: ChunkId) {
+        if let Some(repair) = self.replicas.primary(chunk).and_then(|primary| primary.repair.take()) {
+            self.after_repair(now, chunk, repair.range());
         }
     }
 
     /// Retries or fails the writes that hit the corrupt blocks, then resumes the waiting requests.
-    fn after_repair(&mut self, now: Micros, chunk: ChunkId, range: Range, out: &mut Vec<Effect>) {
+    fn after_repair(&mut self, now: Micros, chunk: ChunkId, range: Range) {
         let blocks = Blocks::of(&[range]);
-        let primary = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.as_mut());
-        let waiting: Vec<Seq> = primary.map_or_else(Vec::new, |primary| {
-            let met = primary
-                .in_flight
-                .iter()
-                .filter(|(_, write)| write.local == Local::Damaged && write.blocks.overlaps(&blocks));
-            met.map(|(seq, _)| *seq).collect()
-        });
+        let writes = self.replicas.primary(chunk).into_iter().flat_map(|primary| &primary.in_flight);
+        let met = writes.filter(|(_, write)| write.local == Local::Damaged && write.blocks.overlaps(&blocks));
+        let waiting: Vec<Seq> = met.map(|(seq, _)| *seq).collect();
         for seq in waiting {
-            self.retry_write(now, chunk, seq, out);
+            self.retry_write(now, chunk, seq);
         }
         self.retry_repair_later(now, chunk);
-        self.advance(now, chunk, out);
+        self.advance(now, chunk);
     }
 
-    fn retry_write(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
+    fn retry_write(&mut self, now: Micros, chunk: ChunkId, seq: Seq) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let (disk, version, create) = (replica.disk, replica.version, replica.due_header());
         let primary = replica.primary.as_mut();
@@ -340,7 +306,7 @@ impl Core {
         match self.damage.find_among(chunk, &write.blocks) {
             Some((block, true)) => {
                 write.local = Local::Refused(DiskFault::Corrupt { block });
-                return self.complete_write(now, chunk, seq, out);
+                return self.complete_write(now, chunk, seq);
             }
             Some((_, false)) => return,
             None => write.local = Local::Running,
@@ -349,7 +315,7 @@ impl Core {
         let applied = AppliedOp::of(&write.meta);
         let work = DiskWork::PrimaryWrite { id: WriteId { chunk, version, seq }, op: applied };
         replica.disk_ops += 1;
-        self.work.disk(disk, work, op, out);
+        self.work.disk(disk, work, op);
     }
 }
 
@@ -366,13 +332,11 @@ impl PrimaryState {
     fn may_repair(&self, blocks: &Blocks, of: Option<ServerNum>) -> bool {
         let copied = self.backfills.iter().any(|backfill| backfill.locks(blocks));
         let mut met = self.in_flight.values().filter(|write| write.blocks.overlaps(blocks));
+        let was_refused = |ack: &Ack| Some(ack.member.server) == of && ack.refused() == Some(Status::Corrupt);
         !copied
             && met.all(|write| match of {
                 None => write.local == Local::Damaged,
-                Some(server) => write
-                    .acks
-                    .iter()
-                    .any(|ack| ack.member.server == server && ack.refused() == Some(Status::Corrupt)),
+                Some(_) => write.acks.iter().any(was_refused),
             })
     }
 }

@@ -10,16 +10,15 @@ use std::collections::BTreeSet;
 
 use dfs_proto::control::{BLOCKS_REPORTED, DiskScrub, DiskState, ScrubReport, StartScrub};
 use dfs_proto::ids::{ChunkId, Seq};
+use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{
-    CallToken, DAMAGED_SAVED, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, ScrubDone, ScrubMark,
-    refuse, send_reply,
-};
-use crate::core::replica::{MemberState, Replica};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Reply, ScrubMark};
+use crate::core::replica::Replica;
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
+use crate::store::{DAMAGED_SAVED, Scrubbed};
 
 /// The default period of a pass.
 pub const PERIOD_MS: u64 = 14 * 24 * 3_600_000;
@@ -53,7 +52,7 @@ pub(crate) struct Scrubs {
 }
 
 /// A disk's pass.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Pass {
     /// The progress that is saved on disk. Its elapsed time is as of `since`.
     saved: ScrubMark,
@@ -91,21 +90,7 @@ impl Scrubs {
 
 impl Pass {
     fn new(saved: ScrubMark) -> Pass {
-        Pass {
-            saved,
-            since: Micros(0),
-            busy: false,
-            at: None,
-            forced: false,
-            skipped: BTreeSet::new(),
-            lingers: None,
-            total: 0,
-            counted: None,
-            warned: false,
-            saved_at: Micros(0),
-            bytes: 0,
-            rewritten: 0,
-        }
+        Pass { saved, ..Pass::default() }
     }
 
     fn elapsed_ms(&self, now: Micros) -> u64 {
@@ -148,11 +133,9 @@ impl Core {
         if std::mem::replace(&mut self.scrubs.started, true) {
             return;
         }
-        for (at, pass) in self.scrubs.disks.iter_mut().enumerate() {
+        for (disk, pass) in self.disks.all().zip(&mut self.scrubs.disks) {
             (pass.since, pass.saved_at) = (now, now);
-            if let Ok(at) = u16::try_from(at) {
-                self.timers.add(now.plus_ms(PAUSE_MS), Timer::Scrub { disk: DiskIx(at) });
-            }
+            self.timers.add(now.plus_ms(PAUSE_MS), Timer::Scrub { disk });
             // Restore the corrupt blocks that the previous process had not repaired.
             for (chunk, block) in std::mem::take(&mut pass.saved.damaged) {
                 if let Some(replica) = self.replicas.get(&chunk) {
@@ -160,9 +143,9 @@ impl Core {
                 }
             }
         }
-        let damaged: Vec<ChunkId> =
-            self.damage.first(DAMAGED_SAVED).into_iter().map(|(chunk, _)| chunk).collect();
-        damaged.into_iter().for_each(|chunk| self.schedule_repair(now, chunk, 0));
+        for (chunk, _) in self.damage.first(DAMAGED_SAVED) {
+            self.schedule_repair(now, chunk, 0);
+        }
     }
 
     /// Starts scrubbing a disk that was added to the running server.
@@ -179,24 +162,20 @@ impl Core {
         now: Micros,
         call: CallToken,
         body: &StartScrub,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Err(status) = self.node.obey(body.term) {
-            return refuse(call, status, out);
-        }
-        for (at, pass) in self.scrubs.disks.iter_mut().enumerate() {
+    ) -> Result<(), Status> {
+        self.node.obey(body.term)?;
+        for (disk, pass) in self.disks.all().zip(&mut self.scrubs.disks) {
             // Restart even a forced pass, because it began before the event that prompted this request.
             pass.begin(now, true);
             pass.counted = None;
-            if let Ok(at) = u16::try_from(at) {
-                self.timers.add(now, Timer::Scrub { disk: DiskIx(at) });
-            }
+            self.timers.add(now, Timer::Scrub { disk });
         }
-        send_reply(call, Reply::Done, out);
+        self.work.reply(call, Reply::Done);
+        Ok(())
     }
 
     /// Handles the scrub timer: starts the disk's next step if it is due.
-    pub(crate) fn scrub(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
+    pub(crate) fn scrub(&mut self, now: Micros, disk: DiskIx) {
         let ix = usize::from(disk.0);
         let failed = self.disks.has_failed(disk);
         let period_ms = self.scrubs.period_ms;
@@ -217,30 +196,21 @@ impl Core {
         let mid_way = pass.at.is_some();
         let due_in = pass.due_ms(period_ms, total).saturating_sub(pass.elapsed_ms(now));
         if !mid_way && !pass.forced && due_in > 0 {
-            self.timers.add(now.plus_ms(due_in.min(REPLAN_MS)), Timer::Scrub { disk });
-            return;
+            return self.timers.add(now.plus_ms(due_in.min(REPLAN_MS)), Timer::Scrub { disk });
         }
         if let Some(pause_ms) = self.skip_unscrubbable(disk) {
-            self.timers.add(now.plus_ms(pause_ms), Timer::Scrub { disk });
-            return;
+            return self.timers.add(now.plus_ms(pause_ms), Timer::Scrub { disk });
         }
         let Some((chunk, from)) = self.next_to_scrub(disk) else {
             if self.lingers(now, disk) {
-                self.timers.add(now.plus_ms(LINGER_POLL_MS), Timer::Scrub { disk });
-                return;
+                return self.timers.add(now.plus_ms(LINGER_POLL_MS), Timer::Scrub { disk });
             }
-            return self.finish_pass(now, disk, total, out);
+            return self.finish_pass(now, disk, total);
         };
         let Some(pass) = self.scrubs.disks.get_mut(ix) else { return };
         pass.at = Some((chunk, from));
         pass.busy = true;
-        self.work.disk_as(
-            true,
-            disk,
-            DiskWork::Scrub { disk, chunk, from },
-            DiskOp::Scrub { chunk, from },
-            out,
-        );
+        self.work.disk_as(true, disk, DiskWork::Scrub { disk, chunk, from }, DiskOp::Scrub { chunk, from });
     }
 
     fn replicas_of_pass(&mut self, now: Micros, disk: DiskIx) -> u64 {
@@ -303,15 +273,14 @@ impl Core {
     }
 
     /// Ends a pass that has visited every replica, and starts the next.
-    fn finish_pass(&mut self, now: Micros, disk: DiskIx, total: u64, out: &mut Vec<Effect>) {
+    fn finish_pass(&mut self, now: Micros, disk: DiskIx, total: u64) {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         let took = pass.elapsed_ms(now);
         let planned = u128::from(self.scrubs.period_ms) * u128::from(PLANNED_PERCENT) / 100;
         // There were fewer replicas than planned for, so the pass idles until its planned end.
         if !pass.forced && u128::from(took) < planned {
             pass.at = None;
-            self.timers.add(now.plus_ms(REPLAN_MS), Timer::Scrub { disk });
-            return;
+            return self.timers.add(now.plus_ms(REPLAN_MS), Timer::Scrub { disk });
         }
         if total > 0 || pass.forced {
             log::info!("disk {}: scrubbed {} replicas in {} s", disk.0, pass.saved.done, took / 1000);
@@ -319,7 +288,7 @@ impl Core {
             pass.saved.last_ms = took;
         }
         pass.begin(now, false);
-        self.save_scrub(now, disk, out);
+        self.save_scrub(now, disk);
         self.timers.add(now.plus_ms(REPLAN_MS), Timer::Scrub { disk });
     }
 
@@ -329,7 +298,6 @@ impl Core {
         now: Micros,
         (disk, chunk, from): (DiskIx, ChunkId, Option<u32>),
         done: DiskDone,
-        out: &mut Vec<Effect>,
     ) {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         pass.busy = false;
@@ -337,17 +305,19 @@ impl Core {
         let forced = pass.forced;
         let mut next = None;
         match done {
-            DiskDone::Scrubbed(ScrubDone { bytes, rewritten, bad, next: more }) => {
+            DiskDone::Scrubbed(Scrubbed { bytes, rewritten, bad, next: more }) => {
                 pass.bytes += bytes;
                 pass.rewritten += u64::from(rewritten);
                 next = more;
-                self.scrub_found(now, chunk, &bad, out);
+                if self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) {
+                    self.blocks_found(now, chunk, &bad);
+                }
             }
-            DiskDone::Failed(fault) => self.scrub_failed(chunk, fault, out),
+            DiskDone::Failed(fault) => self.scrub_failed(chunk, fault),
             _ => {}
         }
         if expected {
-            self.finish_step(now, disk, chunk, next, out);
+            self.finish_step(now, disk, chunk, next);
         }
         self.timers.add(now.plus_ms(if forced { 0 } else { PAUSE_MS }), Timer::Scrub { disk });
     }
@@ -360,14 +330,7 @@ impl Core {
         }
     }
 
-    fn finish_step(
-        &mut self,
-        now: Micros,
-        disk: DiskIx,
-        chunk: ChunkId,
-        next: Option<u32>,
-        out: &mut Vec<Effect>,
-    ) {
+    fn finish_step(&mut self, now: Micros, disk: DiskIx, chunk: ChunkId, next: Option<u32>) {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         if next.is_some() {
             pass.at = Some((chunk, next));
@@ -378,52 +341,35 @@ impl Core {
         pass.skipped.remove(&chunk);
         pass.saved.done += 1;
         if now.ms_since(pass.saved_at) >= SAVE_MS {
-            self.save_scrub(now, disk, out);
+            self.save_scrub(now, disk);
         }
     }
 
-    fn scrub_found(&mut self, now: Micros, chunk: ChunkId, bad: &[u32], out: &mut Vec<Effect>) {
-        if self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) {
-            self.blocks_found(now, chunk, bad, out);
-        }
-    }
-
-    fn scrub_failed(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
-        match fault {
-            // The file is missing or unreadable.
-            DiskFault::Missing | DiskFault::Io
-                if self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) =>
-            {
-                self.fail_replica(chunk, fault, out);
-            }
+    fn scrub_failed(&mut self, chunk: ChunkId, fault: DiskFault) {
+        let is_unreadable = matches!(fault, DiskFault::Missing | DiskFault::Io);
+        if is_unreadable && self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) {
+            self.fail_replica(chunk, fault);
+        } else {
             // For example, there is no space for evidence. The next pass finds the problem again.
-            DiskFault::NoSpace
-            | DiskFault::BadChecksum
-            | DiskFault::Corrupt { .. }
-            | DiskFault::Missing
-            | DiskFault::Exhausted
-            | DiskFault::Io => log::warn!(
-                chunk:%;
-                "cannot scrub the replica: {fault}; retrying in the next pass"
-            ),
+            log::warn!(chunk:%; "cannot scrub the replica: {fault}; retrying in the next pass");
         }
     }
 
-    fn save_scrub(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
+    fn save_scrub(&mut self, now: Micros, disk: DiskIx) {
         let damaged: Vec<(ChunkId, u32)> = self.damage.first(DAMAGED_SAVED);
         let here = |(chunk, _): &(ChunkId, u32)| self.replicas.get(chunk).is_some_and(|r| r.disk == disk);
         let damaged = damaged.into_iter().filter(here).collect();
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         pass.saved_at = now;
         let op = DiskOp::SaveScrub(pass.progress(now, damaged));
-        self.work.disk(disk, DiskWork::Nothing, op, out);
+        self.work.disk(disk, DiskWork::Nothing, op);
     }
 
     /// Saves the progress on all writable disks, at shutdown.
-    pub(crate) fn save_scrubs(&mut self, now: Micros, out: &mut Vec<Effect>) {
+    pub(crate) fn save_scrubs(&mut self, now: Micros) {
         for disk in self.disks.all() {
             if self.scrubs.started && !self.disks.is_read_only(disk) {
-                self.save_scrub(now, disk, out);
+                self.save_scrub(now, disk);
             }
         }
     }
@@ -469,5 +415,5 @@ impl Core {
 
 /// Returns whether the replica has a file and is an active member, so no backfill or recovery is rewriting it.
 pub(super) fn may_scrub(replica: &Replica) -> bool {
-    replica.has_file && matches!(replica.state, MemberState::Active | MemberState::Reconfirming)
+    replica.has_file && replica.is_member()
 }

@@ -14,25 +14,17 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Input, Reply, refuse, send_reply,
-};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Input, Reply};
 use crate::core::replica::dedup::Done;
 use crate::core::replica::{MemberState, Replica, check_serving};
-use crate::core::work::DiskWork;
+use crate::core::work::{Cloning, DiskWork};
 
 impl Core {
-    pub(crate) fn clone_chunk(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        body: CloneChunk,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn clone_chunk(&mut self, now: Micros, call: CallToken, body: CloneChunk) {
         let disk = match self.begin_clone(now, &body) {
             Ok(Some(disk)) => disk,
             Ok(None) => return self.park_for_move(body.from, Input::CloneChunk { call, body }),
-            Err(status) => return self.refuse_write(now, call, body.from, status, out),
+            Err(status) => return self.refuse_write(now, call, body.from, status),
         };
         let CloneChunk { from, digest, to, note, .. } = body;
         let mut replica = Replica::empty(to.chunk, disk);
@@ -57,7 +49,7 @@ impl Core {
         };
         self.replicas.insert(replica);
         self.replicas.index_sessions(to.chunk);
-        self.work.disk(disk, DiskWork::Clone { call, from, digest, to: to.chunk }, op, out);
+        self.work.disk(disk, DiskWork::Clone(Cloning { call, from, digest, to: to.chunk }), op);
     }
 
     /// Returns the disk for the clone, or `None` while the source moves to another disk.
@@ -98,31 +90,24 @@ impl Core {
         self.damage.is_repairable(chunk, None)
     }
 
-    pub(crate) fn cloned_on_disk(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        (from, digest): (ChunkId, u128),
-        to: ChunkId,
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn cloned_on_disk(&mut self, now: Micros, clone: Cloning, done: &DiskDone) {
+        let Cloning { call, from, digest, to } = clone;
         if let DiskDone::Examined { bad, .. } = done
             && bad.is_empty()
             && let Some(own) = self.replicas.get(&to)
         {
             let op = DiskOp::Clone { from, header: own.header(), seq: own.applied.highest() };
-            return self.work.disk(own.disk, DiskWork::Clone { call, from, digest, to }, op, out);
+            return self.work.disk(own.disk, DiskWork::Clone(clone), op);
         }
         for chunk in [from, to] {
             self.replicas.finish_disk_op(chunk);
-            self.drained(chunk, out);
+            self.drained(chunk);
         }
         let result = match done {
             DiskDone::Examined { bad, .. } => {
                 let seq = self.replicas.get(&from).map(|source| source.applied.highest()).unwrap_or_default();
-                self.damage_found(now, from, bad, seq, out);
-                return refuse(call, Status::Corrupt, out);
+                self.damage_found(now, from, bad, seq);
+                return self.work.refuse(call, Status::Corrupt);
             }
             DiskDone::Digest(found) if *found == digest => Ok(()),
             // The disk returned different data than was written, which a scrub also detects.
@@ -131,18 +116,18 @@ impl Core {
             _ => Err(DiskFault::Io),
         };
         let Some(replica) = self.replicas.get_mut(&to) else {
-            return refuse(call, Status::NoChunk, out);
+            return self.work.refuse(call, Status::NoChunk);
         };
         match result {
             Ok(()) => {
                 replica.mark_on_disk();
                 (replica.state, replica.digest) = (MemberState::Active, Some(digest));
-                send_reply(call, Reply::Done, out);
+                self.work.reply(call, Reply::Done);
             }
             Err(fault) => {
                 // On a full disk, the store has removed the file again.
                 replica.has_file = fault != DiskFault::NoSpace;
-                refuse(call, fault.status(), out);
+                self.work.refuse(call, fault.status());
             }
         }
     }

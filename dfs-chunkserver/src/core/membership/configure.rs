@@ -13,21 +13,20 @@ use crate::core::work::DiskWork;
 impl Core {
     /// Applies a configuration that the master has confirmed. Returns whether the replica is now an active member of
     /// it.
-    pub(crate) fn become_active(&mut self, config: &ActiveConfig, out: &mut Vec<Effect>) -> bool {
+    pub(crate) fn become_active(&mut self, config: &ActiveConfig) -> bool {
         let Some(me) = self.node.me() else { return false };
         let chunk = config.chunk;
         if !config.members.contains(&me) {
-            self.become_removed(chunk, config.version, config.config, out);
+            self.become_removed(chunk, config.version, config.config);
             return false;
         }
         if self.replicas.is_fenced_out(chunk, config.version) {
             return false;
         }
-        if config.coded && self.lacks_built_data(config, out) {
+        if config.coded && self.lacks_built_data(config) {
             return false;
         }
-        let known = self.replicas.get(&chunk).map(|replica| replica.disk);
-        let disk = known.unwrap_or_else(|| self.disks.choose_anyway());
+        let disk = self.disk_of(chunk).unwrap_or_else(|| self.disks.choose_anyway());
         let replica = self.replicas.get_or_insert_empty(chunk, disk);
         let (term, may_be_rolled_back) = (self.node.term(), chunk.generation() < self.node.generation());
         // A restart makes the fence's version the replica's own, while its configuration may be from a log that is lost.
@@ -41,9 +40,9 @@ impl Core {
         }
         let was_primary = replica.is_primary(me.server);
         if config.version > replica.version || (was_primary && config.members.first() != Some(&me)) {
-            self.replicas.step_down(chunk, Status::Recovering, out);
+            self.step_down(chunk, Status::Recovering);
         }
-        self.replicas.stop_pulling(chunk, Status::WrongRole, out);
+        self.stop_pulling(chunk, Status::WrongRole);
         self.replicas.unindex_sessions(chunk);
         let replica = self.replicas.get_mut(&chunk).expect("it was there or has just been added");
         let before = replica.header();
@@ -63,7 +62,7 @@ impl Core {
             replica.header_due = false;
             let header = ReplicaHeader { is_recovered, ..header };
             let op = if is_rewound { DiskOp::Rewind(header) } else { DiskOp::Header(header) };
-            self.work.disk(replica.disk, DiskWork::Nothing, op, out);
+            self.work.disk(replica.disk, DiskWork::Nothing, op);
         }
         // A backfill ends when its server is a member, even with another boot id: nothing else would end it. The same
         // holds for a learner that was promoted and has left again.
@@ -74,35 +73,30 @@ impl Core {
             primary.backfills.retain(|backfill| !is_finished(backfill));
         }
         if before.learner {
-            self.share_with_versions(chunk, disk, out);
+            self.share_with_versions(chunk, disk);
         }
         self.replicas.index_sessions(chunk);
         self.replicas.clear_fence(chunk);
         // If this disk goes missing later, a stale file must not pass for this member's replica. The next process finds
         // any that were not deleted, and receives the configurations again.
-        self.trash_older(chunk, false, out);
+        self.trash_older(chunk, false);
         true
     }
 
     /// Returns whether a fragment or a replica of a coded chunk is absent or incomplete, and reports that. Such a replica
     /// would read as zeros.
-    fn lacks_built_data(&self, config: &ActiveConfig, out: &mut Vec<Effect>) -> bool {
+    fn lacks_built_data(&mut self, config: &ActiveConfig) -> bool {
         let replica = self.replicas.get(&config.chunk);
         let lacks = replica.as_ref().is_none_or(|replica| !replica.has_file || replica.learner);
         if lacks && replica.is_none_or(|replica| replica.config <= config.config) {
-            out.push(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![config.chunk] }));
+            self.work
+                .emit(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![config.chunk] }));
         }
         lacks
     }
 
     /// Stops serving a chunk whose configuration excludes this server.
-    pub(crate) fn become_removed(
-        &mut self,
-        chunk: ChunkId,
-        version: ChunkVersion,
-        config: ConfigNum,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn become_removed(&mut self, chunk: ChunkId, version: ChunkVersion, config: ConfigNum) {
         let Some(replica) = self.replicas.get_mut(&chunk) else {
             // A first write of an older version may still be in flight, and would create a replica.
             return self.replicas.raise_fence(chunk, version);
@@ -115,6 +109,6 @@ impl Core {
             return;
         }
         replica.state = MemberState::Removed;
-        self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
+        self.step_down(chunk, Status::WrongChunkVersion);
     }
 }

@@ -6,21 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::checksum::digest_of;
+use dfs_proto::checksum::{Digest, digest_of};
 use dfs_proto::control::{COMMAND_BATCH, Close, CloseAnswer, CloseChunk, Closed};
 use dfs_proto::ids::{ChunkId, ChunkVersion, OpenNum, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FinalizeItem, Reply, refuse, send_reply,
-};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Reply};
 use crate::core::replica::check_serving;
 use crate::core::replica::primary_state::PrimaryState;
 use crate::core::replica::seq_window::SeqWindow;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
+use crate::store::{Contents, ToFinalize};
 
 /// The next step of a chunk's finalization.
 enum Step {
@@ -46,15 +45,13 @@ struct FinalizePart {
 }
 
 impl Core {
-    pub(crate) fn finalize(&mut self, now: Micros, call: CallToken, body: &Close, out: &mut Vec<Effect>) {
-        if let Err(status) = self.node.obey_while_serving(now, body.term) {
-            return refuse(call, status, out);
-        }
+    pub(crate) fn finalize(&mut self, now: Micros, call: CallToken, body: &Close) -> Result<(), Status> {
+        self.node.obey_while_serving(now, body.term)?;
         if body.chunks.len() > COMMAND_BATCH {
-            return refuse(call, Status::TooLarge, out);
+            return Err(Status::TooLarge);
         }
         let mut chunks = Vec::with_capacity(body.chunks.len());
-        let mut work: BTreeMap<DiskIx, Vec<FinalizeItem>> = BTreeMap::new();
+        let mut work: BTreeMap<DiskIx, Vec<ToFinalize>> = BTreeMap::new();
         for request in &body.chunks {
             let CloseChunk { chunk, version, open_num, seq: _, note: _, anew: _ } = *request;
             let step =
@@ -63,12 +60,8 @@ impl Core {
             let result = match step {
                 Step::Done(result) => Some(result),
                 Step::Disk(disk) => {
-                    work.entry(disk).or_default().push(FinalizeItem {
-                        chunk,
-                        open_num,
-                        seq,
-                        note: request.note.clone(),
-                    });
+                    let note = request.note.clone();
+                    work.entry(disk).or_default().push(ToFinalize { chunk, open_num, seq, note });
                     None
                 }
             };
@@ -77,9 +70,10 @@ impl Core {
         let job = self.membership.finalize_jobs.add(FinalizeJob { call, chunks });
         for (disk, items) in work {
             let chunks = items.iter().map(|item| item.chunk).collect();
-            self.work.disk(disk, DiskWork::Finalize { job, chunks }, DiskOp::Finalize { chunks: items }, out);
+            self.work.disk(disk, DiskWork::Finalize { job, chunks }, DiskOp::Finalize { chunks: items });
         }
-        self.complete_finalize(job, out);
+        self.complete_finalize(job);
+        Ok(())
     }
 
     /// Refuses all further writes of the write epoch, and starts the finalization.
@@ -92,9 +86,7 @@ impl Core {
         if request.open_num < replica.open_num {
             return Err(Status::Stale);
         }
-        let has_work = |primary: &PrimaryState| {
-            !primary.in_flight.is_empty() || !primary.queue.is_empty() || !primary.backfills.is_empty()
-        };
+        let has_work = |primary: &PrimaryState| primary.has_writes() || !primary.backfills.is_empty();
         let busy = is_damaged || replica.disk_ops > 0 || !replica.applying.is_empty();
         if busy || replica.primary.as_deref().is_some_and(has_work) {
             log::debug!(
@@ -142,13 +134,7 @@ impl Core {
         Ok(Step::Disk(replica.disk))
     }
 
-    pub(crate) fn finalized_on_disk(
-        &mut self,
-        job: JobId,
-        chunks: &[ChunkId],
-        done: &DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn finalized_on_disk(&mut self, job: JobId, chunks: &[ChunkId], done: &DiskDone) {
         for (at, &chunk) in chunks.iter().enumerate() {
             let result = match done {
                 DiskDone::Finalized(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
@@ -161,27 +147,24 @@ impl Core {
                 // The replica stays unfinalized on disk, and the master retries.
                 Err(DiskFault::NoSpace) => CloseAnswer::Refused(Status::NoSpace),
                 Err(fault) => {
-                    self.fail_replica(chunk, fault, out);
+                    self.fail_replica(chunk, fault);
                     CloseAnswer::Refused(fault.status())
                 }
             };
             let parts = self.membership.finalize_jobs.awaiting(job).chunks.iter_mut();
             parts.filter(|part| part.chunk == chunk).for_each(|part| part.result = Some(reply));
-            self.drained(chunk, out);
+            self.drained(chunk);
         }
-        self.complete_finalize(job, out);
+        self.complete_finalize(job);
     }
 
     /// Records the digest and returns the reply, unless the chunk has changed meanwhile.
-    fn record_finalized(
-        &mut self,
-        job: JobId,
-        chunk: ChunkId,
-        held: Option<(u128, u32, u32)>,
-    ) -> CloseAnswer {
+    fn record_finalized(&mut self, job: JobId, chunk: ChunkId, held: Option<Contents>) -> CloseAnswer {
         let mut parts = self.membership.finalize_jobs.awaiting(job).chunks.iter();
         let part = parts.find(|part| part.chunk == chunk).expect("the job has started this finalization");
-        let Some((digest, blocks, extent)) = held else { return CloseAnswer::Refused(Status::Recovering) };
+        let Some(Contents { digest: Digest(digest), blocks, extent }) = held else {
+            return CloseAnswer::Refused(Status::Recovering);
+        };
         let (version, open_num, seq) = (part.version, part.open_num, part.seq);
         match self.replicas.get_mut(&chunk) {
             Some(replica)
@@ -197,13 +180,11 @@ impl Core {
         }
     }
 
-    fn complete_finalize(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.membership.finalize_jobs.awaiting(job).chunks.iter().any(|part| part.result.is_none()) {
-            return;
-        }
-        if let Some(pending) = self.membership.finalize_jobs.remove(job) {
+    fn complete_finalize(&mut self, job: JobId) {
+        let is_done = |job: &FinalizeJob| job.chunks.iter().all(|part| part.result.is_some());
+        if let Some(pending) = self.membership.finalize_jobs.finish_if(job, is_done) {
             let answers = pending.chunks.into_iter().filter_map(|part| part.result).collect();
-            send_reply(pending.call, Reply::Closed(Closed { answers }), out);
+            self.work.reply(pending.call, Reply::Closed(Closed { answers }));
         }
     }
 }

@@ -13,9 +13,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FileCheck, Reply, refuse, send_reply,
-};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, FileCheck, Reply};
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
@@ -59,17 +57,16 @@ impl Core {
         (part, rest.next().map(|replica| replica.chunk))
     }
 
-    pub(crate) fn report_replicas(&mut self, call: CallToken, body: &ReportReplicas, out: &mut Vec<Effect>) {
-        if let Err(status) = self.node.obey(body.term) {
-            return refuse(call, status, out);
-        }
+    pub(crate) fn report_replicas(&mut self, call: CallToken, body: &ReportReplicas) -> Result<(), Status> {
+        self.node.obey(body.term)?;
         // A registration that has yet to be processed would void the confirmations.
         if !self.node.lease().is_registered_at(body.term) {
-            return refuse(call, Status::NotServing, out);
+            return Err(Status::NotServing);
         }
         let replicas =
             body.chunks.iter().filter_map(|chunk| self.listed(&*self.replicas.get(chunk)?)).collect();
-        send_reply(call, Reply::Reported(ReportedReplicas { replicas }), out);
+        self.work.reply(call, Reply::Reported(ReportedReplicas { replicas }));
+        Ok(())
     }
 
     fn listed(&self, replica: &Replica) -> Option<ReplicaInfo> {
@@ -87,10 +84,8 @@ impl Core {
         })
     }
 
-    pub(crate) fn list_holdings(&mut self, call: CallToken, body: &Look, out: &mut Vec<Effect>) {
-        if let Err(status) = self.node.obey(body.term) {
-            return refuse(call, status, out);
-        }
+    pub(crate) fn list_holdings(&mut self, call: CallToken, body: &Look) -> Result<(), Status> {
+        self.node.obey(body.term)?;
         let mut list = self.replicas.ascending(body.from);
         let part: Vec<_> = list.by_ref().take(HOLDINGS_MAX).collect();
         let next = list.next().map(|replica| replica.chunk);
@@ -103,9 +98,10 @@ impl Core {
         let job = self.membership.holdings_jobs.add(HoldingsJob { call, held, waits: on_disk.len() });
         for (disk, chunks) in on_disk {
             let work = DiskWork::CheckFiles { job, disk, chunks: chunks.clone() };
-            self.work.disk(disk, work, DiskOp::CheckFiles { chunks }, out);
+            self.work.disk(disk, work, DiskOp::CheckFiles { chunks });
         }
-        self.complete_holdings(job, out);
+        self.complete_holdings(job);
+        Ok(())
     }
 
     pub(crate) fn files_checked(
@@ -114,7 +110,6 @@ impl Core {
         id: JobId,
         (disk, chunks): (DiskIx, &[ChunkId]),
         done: &DiskDone,
-        out: &mut Vec<Effect>,
     ) {
         let Some(job) = self.membership.holdings_jobs.get_mut(id) else { return };
         job.waits -= 1;
@@ -140,39 +135,29 @@ impl Core {
             }
         }
         suspects.into_iter().for_each(|chunk| self.recheck(now.plus_ms(AFTER_LOOK_MS), chunk));
-        self.complete_holdings(id, out);
+        self.complete_holdings(id);
     }
 
-    fn complete_holdings(&mut self, id: JobId, out: &mut Vec<Effect>) {
-        if self.membership.holdings_jobs.get_mut(id).is_none_or(|job| job.waits > 0) {
-            return;
-        }
-        if let Some(job) = self.membership.holdings_jobs.remove(id) {
-            send_reply(job.call, Reply::Held(job.held), out);
+    fn complete_holdings(&mut self, id: JobId) {
+        if let Some(job) = self.membership.holdings_jobs.remove_if(id, |job| job.waits == 0) {
+            self.work.reply(job.call, Reply::Held(job.held));
         }
     }
 
-    pub(crate) fn examine(&mut self, call: CallToken, body: &Examine, out: &mut Vec<Effect>) {
-        if let Err(status) = self.node.obey(body.term) {
-            return refuse(call, status, out);
-        }
+    pub(crate) fn examine(&mut self, call: CallToken, body: &Examine) -> Result<(), Status> {
+        self.node.obey(body.term)?;
         let chunk = body.chunk;
         match self.replicas.get(&chunk).as_deref() {
             Some(replica) if state(replica) == HeldState::Present => {
                 let disk = replica.disk;
-                self.work.disk(disk, DiskWork::Examine { call, chunk }, DiskOp::Examine { chunk }, out);
+                self.work.disk(disk, DiskWork::Examine { call, chunk }, DiskOp::Examine { chunk });
             }
-            replica => send_reply(call, Reply::Examined(examined(replica)), out),
+            replica => self.work.reply(call, Reply::Examined(examined(replica))),
         }
+        Ok(())
     }
 
-    pub(crate) fn examined_on_disk(
-        &mut self,
-        call: CallToken,
-        chunk: ChunkId,
-        done: DiskDone,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn examined_on_disk(&mut self, call: CallToken, chunk: ChunkId, done: DiskDone) {
         let mut report = examined(self.replicas.get(&chunk).as_deref());
         match done {
             DiskDone::Examined { synced, good, bad, digest, is_unchanged, fragment, .. } => {
@@ -186,10 +171,10 @@ impl Core {
             DiskDone::Failed(DiskFault::Io) => {
                 report.replica = report.replica.map(|held| HeldReplica { state: HeldState::Failed, ..held });
             }
-            DiskDone::Failed(fault) => return refuse(call, fault.status(), out),
-            _ => return refuse(call, Status::Io, out),
+            DiskDone::Failed(fault) => return self.work.refuse(call, fault.status()),
+            _ => return self.work.refuse(call, Status::Io),
         }
-        send_reply(call, Reply::Examined(report), out);
+        self.work.reply(call, Reply::Examined(report));
     }
 }
 

@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Reply};
 use crate::core::replica::MemberState;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
@@ -27,15 +27,8 @@ pub(super) struct DeleteJob {
 }
 
 impl Core {
-    pub(crate) fn delete(&mut self, now: Micros, call: CallToken, body: &Delete, out: &mut Vec<Effect>) {
-        let allowed = self.node.obey(body.term).and(if self.node.is_stopped() {
-            Err(Status::NotServing)
-        } else {
-            Ok(())
-        });
-        if let Err(status) = allowed {
-            return refuse(call, status, out);
-        }
+    pub(crate) fn delete(&mut self, now: Micros, call: CallToken, body: &Delete) -> Result<(), Status> {
+        self.node.obey_while_running(body.term)?;
         let mut results = Vec::with_capacity(body.chunks.len());
         let mut to_delete = Vec::new();
         for request in &body.chunks {
@@ -48,7 +41,7 @@ impl Core {
         let waits: BTreeSet<ChunkId> = to_delete.iter().map(|(chunk, _)| *chunk).collect();
         let job = self.membership.delete_jobs.add(DeleteJob { call, results, waits });
         for (chunk, at_once) in to_delete {
-            self.replicas.step_down(chunk, Status::NoChunk, out);
+            self.step_down(chunk, Status::NoChunk);
             self.replicas.clear_fence(chunk);
             self.heat.remove(chunk);
             self.restrictions.set_disputed(chunk, &BlockSet::default());
@@ -57,17 +50,18 @@ impl Core {
             self.replicas.unindex_sessions(chunk);
             if let Some(replica) = self.replicas.remove(now, chunk) {
                 let op = DiskOp::Trash { chunk, at_once };
-                self.work.disk(replica.disk, DiskWork::Trash { job, chunk }, op, out);
-                self.trash_older(chunk, at_once, out);
+                self.work.disk(replica.disk, DiskWork::Trash { job, chunk }, op);
+                self.trash_older(chunk, at_once);
             }
         }
-        self.complete_delete(job, out);
+        self.complete_delete(job);
+        Ok(())
     }
 
     /// Deletes the chunk's stale files on other disks, when its replica is deleted or has replaced them.
-    pub(super) fn trash_older(&mut self, chunk: ChunkId, at_once: bool, out: &mut Vec<Effect>) {
+    pub(super) fn trash_older(&mut self, chunk: ChunkId, at_once: bool) {
         for disk in self.replicas.take_older(chunk) {
-            self.work.disk(disk, DiskWork::Nothing, DiskOp::Trash { chunk, at_once }, out);
+            self.work.disk(disk, DiskWork::Nothing, DiskOp::Trash { chunk, at_once });
         }
     }
 
@@ -90,7 +84,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn trashed(&mut self, job: JobId, chunk: ChunkId, done: &DiskDone, out: &mut Vec<Effect>) {
+    pub(crate) fn trashed(&mut self, job: JobId, chunk: ChunkId, done: &DiskDone) {
         self.replicas.file_deleted(chunk);
         if let Some(delete) = self.membership.delete_jobs.get_mut(job) {
             delete.waits.remove(&chunk);
@@ -101,16 +95,13 @@ impl Core {
                 failed.for_each(|result| result.1 = fault.status());
             }
         }
-        self.complete_delete(job, out);
+        self.complete_delete(job);
     }
 
-    fn complete_delete(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.membership.delete_jobs.get_mut(job).is_none_or(|delete| !delete.waits.is_empty()) {
-            return;
-        }
-        if let Some(delete) = self.membership.delete_jobs.remove(job) {
+    fn complete_delete(&mut self, job: JobId) {
+        if let Some(delete) = self.membership.delete_jobs.remove_if(job, |delete| delete.waits.is_empty()) {
             let results = delete.results.into_iter().map(|(_, status)| status).collect();
-            send_reply(delete.call, Reply::Deleted(results), out);
+            self.work.reply(delete.call, Reply::Deleted(results));
         }
     }
 }

@@ -9,23 +9,19 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, refuse, send_reply};
+use crate::core::io::{CallToken, Reply};
 use crate::core::replica::MemberState;
 
 impl Core {
-    pub(crate) fn withdraw(&mut self, now: Micros, call: CallToken, body: &Withdraw, out: &mut Vec<Effect>) {
-        if let Err(status) = self.node.obey_while_serving(now, body.term) {
-            return refuse(call, status, out);
-        }
+    pub(crate) fn withdraw(&mut self, now: Micros, call: CallToken, body: &Withdraw) -> Result<(), Status> {
+        self.node.obey_while_serving(now, body.term)?;
         if body.chunks.len() > COMMAND_BATCH {
-            return refuse(call, Status::TooLarge, out);
+            return Err(Status::TooLarge);
         }
-        let results = body.chunks.iter().map(|request| match self.withdraw_chunk(request) {
-            Ok(()) => Status::Ok,
-            Err(status) => status,
-        });
-        let results = results.collect();
-        send_reply(call, Reply::Withdrawn(Withdrawn { results }), out);
+        let withdraw = |request| self.withdraw_chunk(request).err().unwrap_or(Status::Ok);
+        let results = body.chunks.iter().map(withdraw).collect();
+        self.work.reply(call, Reply::Withdrawn(Withdrawn { results }));
+        Ok(())
     }
 
     fn withdraw_chunk(&mut self, request: &WithdrawChunk) -> Result<(), Status> {

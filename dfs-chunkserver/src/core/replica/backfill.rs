@@ -178,13 +178,7 @@ impl Backfill {
             PeerReply::Synced { results, digest } if results.iter().all(|status| *status == Status::Ok) => {
                 *digest
             }
-            PeerReply::Synced { .. }
-            | PeerReply::Durable
-            | PeerReply::Compared(_)
-            | PeerReply::RepairData { .. }
-            | PeerReply::Refused(_)
-            | PeerReply::Unresponsive
-            | PeerReply::Dead => return AfterReply::Fail,
+            _ => return AfterReply::Fail,
         };
         self.waits = self.waits.saturating_sub(1);
         if let Stage::Comparing { theirs, .. } = &mut self.stage {
@@ -310,12 +304,8 @@ impl Replica {
     }
 
     pub(crate) fn reported_learner(&self) -> Option<Member> {
-        self.primary
-            .as_ref()?
-            .backfills
-            .iter()
-            .find(|backfill| backfill.is_reported())
-            .map(|backfill| backfill.learner)
+        let mut backfills = self.primary.as_ref()?.backfills.iter();
+        backfills.find(|backfill| backfill.is_reported()).map(Backfill::learner)
     }
 
     /// Returns the backfill that `id` follows. Only an older one qualifies, so the chain has no cycles.

@@ -81,11 +81,9 @@ impl OpTable {
         if op < done || op.0 > done.0.saturating_add(OPS_MAX) {
             return OpSeen::Refused;
         }
-        let found = known.and_then(|ops| ops.applied.binary_search_by_key(&op, |&(id, _)| id).ok());
-        match (known, found) {
-            (Some(ops), Some(at)) => OpSeen::Applied(ops.applied[at].1),
-            _ => OpSeen::New,
-        }
+        let Some(SessionOps { applied, .. }) = known else { return OpSeen::New };
+        let found = applied.binary_search_by_key(&op, |&(id, _)| id);
+        found.map_or(OpSeen::New, |at| OpSeen::Applied(applied[at].1))
     }
 
     /// Records an applied write, and evicts those below `done`. Returns whether the session is new to this table.
@@ -96,11 +94,10 @@ impl OpTable {
             ops.done = done;
             ops.applied.retain(|&(id, _)| id >= done);
         }
-        if op >= ops.done {
-            match ops.applied.binary_search_by_key(&op, |&(id, _)| id) {
-                Ok(_) => {}
-                Err(at) => ops.applied.insert(at, (op, what)),
-            }
+        if op >= ops.done
+            && let Err(at) = ops.applied.binary_search_by_key(&op, |&(id, _)| id)
+        {
+            ops.applied.insert(at, (op, what));
         }
         fresh
     }

@@ -23,7 +23,7 @@ pub(crate) const IN_FLIGHT_MAX: usize = 256;
 /// Most reads per chunk that wait for writes.
 pub(crate) const PARKED_MAX: usize = 256;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PrimaryState {
     /// The last sequence number assigned.
     pub(crate) last: Seq,
@@ -111,30 +111,28 @@ pub(crate) enum AckState {
 /// A request that waits for its blocks to be unlocked.
 #[derive(Debug)]
 pub(crate) enum Waiting {
-    Write {
-        calls: Vec<CallToken>,
-        meta: Box<WriteMeta>,
-        payload: Bytes,
-        blocks: Blocks,
-    },
-    Zero {
-        call: CallToken,
-        offset: u32,
-        size_epoch: SizeEpoch,
-        blocks: Blocks,
-    },
+    /// A client's write, with the calls of its retries.
+    Write { calls: Vec<CallToken>, meta: Box<WriteMeta>, payload: Bytes, blocks: Blocks },
+    /// A truncation.
+    Zero(Truncation),
     /// One part of a backfill, or its final comparison.
-    Backfill {
-        blocks: Blocks,
-        id: BackfillId,
-    },
+    Backfill { blocks: Blocks, id: BackfillId },
+}
+
+/// A truncation that has no sequence number yet.
+#[derive(Debug)]
+pub(crate) struct Truncation {
+    pub(crate) call: CallToken,
+    pub(crate) offset: u32,
+    pub(crate) size_epoch: SizeEpoch,
+    pub(crate) blocks: Blocks,
 }
 
 impl Waiting {
     pub(crate) fn blocks(&self) -> &Blocks {
         match self {
             Waiting::Write { blocks, .. }
-            | Waiting::Zero { blocks, .. }
+            | Waiting::Zero(Truncation { blocks, .. })
             | Waiting::Backfill { blocks, .. } => blocks,
         }
     }
@@ -142,40 +140,24 @@ impl Waiting {
 
 impl PrimaryState {
     pub(crate) fn starting_at(seq: Seq) -> PrimaryState {
-        PrimaryState {
-            last: seq,
-            sent_commit: seq,
-            in_flight: BTreeMap::new(),
-            queue: VecDeque::new(),
-            parked: Vec::new(),
-            uncreated: BTreeSet::new(),
-            backfills: Vec::new(),
-            repair_requests: Vec::new(),
-            repair: None,
-        }
+        PrimaryState { last: seq, sent_commit: seq, ..PrimaryState::default() }
     }
 
     /// Returns the learners that receive new writes.
     pub(crate) fn learners(&self) -> Vec<Member> {
-        self.backfills
-            .iter()
-            .filter(|backfill| backfill.takes_writes())
-            .map(|backfill| backfill.learner())
-            .collect()
+        self.backfills.iter().filter(|backfill| backfill.takes_writes()).map(Backfill::learner).collect()
     }
 
-    /// Returns whether no operation that changes a replica's data is in progress.
-    pub(crate) fn is_at_rest(&self) -> bool {
-        self.in_flight.is_empty()
-            && self.queue.is_empty()
-            && self.backfills.is_empty()
-            && self.repair.is_none()
+    /// Returns whether a write is in flight, or a request waits for block locks.
+    pub(crate) fn has_writes(&self) -> bool {
+        !self.in_flight.is_empty() || !self.queue.is_empty()
     }
 
     /// Returns whether it holds nothing but `last` and `sent_commit`.
     pub(super) fn is_idle(&self) -> bool {
+        let works = self.has_writes() || !self.backfills.is_empty() || self.repair.is_some();
         let waits = !self.parked.is_empty() || !self.repair_requests.is_empty();
-        self.is_at_rest() && !waits && self.uncreated.is_empty()
+        !works && !waits && self.uncreated.is_empty()
     }
 
     /// Returns whether a write in flight touches `blocks`.
@@ -207,19 +189,15 @@ impl PrimaryState {
 
     /// Returns the calls of a queued or in-flight write, so that its retry can join them.
     pub(crate) fn calls_of(&mut self, session: SessionId, op: OpId) -> Option<&mut Vec<CallToken>> {
-        let write = self
-            .in_flight
-            .values_mut()
-            .find(|write| write.meta.session == session && write.meta.op == op)
-            .map(|write| &mut write.calls);
-        if write.is_some() {
-            return write;
+        let mut writes = self.in_flight.values_mut();
+        if let Some(write) = writes.find(|write| write.meta.session == session && write.meta.op == op) {
+            return Some(&mut write.calls);
         }
         self.queue.iter_mut().find_map(|waiting| match waiting {
             Waiting::Write { calls, meta, .. } if meta.capability.session == session && meta.op == op => {
                 Some(calls)
             }
-            Waiting::Write { .. } | Waiting::Zero { .. } | Waiting::Backfill { .. } => None,
+            Waiting::Write { .. } | Waiting::Zero(_) | Waiting::Backfill { .. } => None,
         })
     }
 

@@ -12,7 +12,7 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{CallToken, PeerReply};
 use crate::core::replica::blocks::Blocks;
-use crate::core::work::Pulled;
+use crate::core::work::{Forwarded, Pulled};
 
 /// Pieces per chunk. By default, a piece has 512 KiB.
 const FETCHES_OF_CHUNK: u32 = 128;
@@ -37,7 +37,7 @@ pub(crate) struct LearnerState {
     /// Pieces that the disk is writing.
     writing: Vec<(Pulled, Blocks)>,
     /// Writes that wait for them.
-    held: Vec<(CallToken, ForwardMeta, Bytes)>,
+    held: Vec<Forwarded>,
     /// Syncs queued behind the one in flight, and whether each wants a digest. `None` if no sync is in flight.
     syncs: Option<Vec<(CallToken, ForwardSyncChunk, bool)>>,
 }
@@ -143,8 +143,8 @@ impl LearnerState {
     }
 
     /// Holds a write until that disk write has finished.
-    pub(crate) fn hold(&mut self, call: CallToken, meta: ForwardMeta, payload: Bytes) {
-        self.held.push((call, meta, payload));
+    pub(crate) fn hold(&mut self, write: Forwarded) {
+        self.held.push(write);
     }
 
     /// Records that a write has touched these blocks.
@@ -161,7 +161,7 @@ impl LearnerState {
     }
 
     /// Returns the held writes, in arrival order.
-    pub(crate) fn take_held(&mut self) -> Vec<(CallToken, ForwardMeta, Bytes)> {
+    pub(crate) fn take_held(&mut self) -> Vec<Forwarded> {
         std::mem::take(&mut self.held)
     }
 
@@ -185,7 +185,7 @@ impl LearnerState {
     pub(super) fn into_calls(self) -> impl Iterator<Item = CallToken> {
         let pulls = self.pulls.into_values().map(|pull| pull.call);
         let syncs = self.syncs.into_iter().flatten().map(|(call, _, _)| call);
-        pulls.chain(self.held.into_iter().map(|(call, _, _)| call)).chain(syncs)
+        pulls.chain(self.held.into_iter().map(|write| write.call)).chain(syncs)
     }
 
     /// Queues the pieces of a pull. Its sources are the members in `meta.create`, except `me`.
@@ -199,13 +199,8 @@ impl LearnerState {
     ) {
         for &member in meta.create.iter().filter(|member| Some(**member) != me) {
             if !self.sources.iter().any(|source| source.member == member) {
-                self.sources.push(Source {
-                    member,
-                    in_flight: 0,
-                    window: FETCHES,
-                    timeouts: 0,
-                    failed: false,
-                });
+                let source = Source { member, in_flight: 0, window: FETCHES, timeouts: 0, failed: false };
+                self.sources.push(source);
             }
         }
         let blocks = meta.ranges.iter().flat_map(|r| r.offset / BLOCK_SIZE..r.end() / BLOCK_SIZE);

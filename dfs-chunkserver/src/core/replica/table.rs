@@ -7,7 +7,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskIx, DiskSetup, Effect, FoundReplica, refuse};
+use crate::core::io::{DiskIx, DiskSetup, Effect, FoundReplica, Reply};
 use crate::core::replica::dedup::Done;
 use crate::core::replica::map::{ReplicaMap, ReplicaRef};
 use crate::core::replica::primary_state::{PrimaryState, Waiting};
@@ -125,6 +125,11 @@ impl Replicas {
         self.replicas.pack_queued(self.recent_max);
     }
 
+    /// Returns a primary's state.
+    pub(crate) fn primary(&mut self, chunk: ChunkId) -> Option<&mut PrimaryState> {
+        self.get_mut(&chunk)?.primary.as_deref_mut()
+    }
+
     /// Returns a learner's pull state.
     pub(crate) fn learner_state(&mut self, chunk: ChunkId) -> Option<&mut LearnerState> {
         self.get_mut(&chunk)?.learner_state.as_deref_mut()
@@ -193,12 +198,8 @@ impl Replicas {
 
     /// Returns the disks that hold stale files of the chunk. The caller must delete those files.
     pub(crate) fn take_older(&mut self, chunk: ChunkId) -> Vec<DiskIx> {
-        let older = self.older.range((chunk, DiskIx(0))..=(chunk, DiskIx(u16::MAX)));
-        let disks: Vec<DiskIx> = older.map(|(_, disk)| *disk).collect();
-        for disk in &disks {
-            self.older.remove(&(chunk, *disk));
-        }
-        disks
+        let older = self.older.extract_if((chunk, DiskIx(0))..=(chunk, DiskIx(u16::MAX)), |_| true);
+        older.map(|(_, disk)| disk).collect()
     }
 
     pub(crate) fn fence(&self, chunk: ChunkId) -> Option<ChunkVersion> {
@@ -263,43 +264,38 @@ impl Replicas {
     pub(crate) fn packed_bytes(&self) -> usize {
         self.replicas.packed_bytes()
     }
+}
 
+impl Core {
     /// Ends this server's role as primary or learner, and fails all waiting requests with `status`. Disk operations may
     /// still be in flight. The reply to FENCE includes their effects.
-    pub(crate) fn step_down(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
-        self.stop_pulling(chunk, status, out);
-        let Some(primary) = self.get_mut(&chunk).and_then(|replica| replica.primary.take()) else {
+    pub(crate) fn step_down(&mut self, chunk: ChunkId, status: Status) {
+        self.stop_pulling(chunk, status);
+        let Some(primary) = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.take()) else {
             return;
         };
         let PrimaryState { in_flight, queue, parked, .. } = *primary;
         for write in in_flight.into_values() {
-            let status = write.status_in_doubt(status);
-            write.calls.into_iter().for_each(|call| refuse(call, status, out));
+            let reply = Reply::Failed(write.status_in_doubt(status));
+            self.work.reply_all(write.calls, &reply);
         }
-        let mut calls: Vec<CallToken> = Vec::new();
         for waiting in queue {
             match waiting {
-                Waiting::Write { calls: waited, .. } => calls.extend(waited),
-                Waiting::Zero { call, .. } => calls.push(call),
+                Waiting::Write { calls, .. } => self.work.reply_all(calls, &Reply::Failed(status)),
+                Waiting::Zero(truncation) => self.work.refuse(truncation.call, status),
                 Waiting::Backfill { .. } => {}
             }
         }
-        for call in calls {
-            refuse(call, status, out);
-        }
-        out.extend(parked.into_iter().map(|(call, _)| Effect::RetryRead { call }));
+        parked.into_iter().for_each(|(call, _)| self.work.emit(Effect::RetryRead { call }));
     }
 
     /// Ends a learner's pulls, and fails its waiting requests with `status`. Late fetch replies are ignored.
-    pub(crate) fn stop_pulling(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
-        let learner_state = self.get_mut(&chunk).and_then(|replica| replica.learner_state.take());
-        for call in learner_state.into_iter().flat_map(|learner_state| learner_state.into_calls()) {
-            refuse(call, status, out);
+    pub(crate) fn stop_pulling(&mut self, chunk: ChunkId, status: Status) {
+        if let Some(state) = self.replicas.get_mut(&chunk).and_then(|replica| replica.learner_state.take()) {
+            self.work.reply_all(state.into_calls(), &Reply::Failed(status));
         }
     }
-}
 
-impl Core {
     /// Returns the version at which a chunk is served while the lease is valid. For test oracles.
     #[must_use]
     pub fn serves(&self, chunk: ChunkId) -> Option<ChunkVersion> {
@@ -307,7 +303,7 @@ impl Core {
         (replica.state == MemberState::Active).then_some(replica.version)
     }
 
-    /// Returns the disk that has a replica. For test oracles.
+    /// Returns the disk that has a replica.
     #[must_use]
     pub fn disk_of(&self, chunk: ChunkId) -> Option<DiskIx> {
         self.replicas.get(&chunk).map(|replica| replica.disk)

@@ -75,9 +75,9 @@ fn corrupt_block_is_repaired_on_any_member_and_saved_as_evidence() {
         assert_eq!(evidence_of(&bench, server), [(BadPart::Block, DATA_AT + 3 * 4096)]);
         let evidence = &bench.nodes[&num(server)].store.evidence().unwrap()[0];
         assert_eq!((evidence.bytes[77], evidence.bytes[78]), (1 ^ 2, 1), "as they were");
-        let counts = bench.nodes[&num(server)].core.damage_counts();
+        let counts = bench.nodes[&num(server)].core.damage.counts();
         assert_eq!((counts.found, counts.repaired), (1, 1));
-        assert!([1, 2, 3].iter().all(|n| bench.nodes[&num(*n)].core.unrecoverable_blocks(9).is_empty()));
+        assert!([1, 2, 3].iter().all(|n| bench.nodes[&num(*n)].core.damage.unrecoverable(9).is_empty()));
     }
 }
 
@@ -134,7 +134,7 @@ fn unrecoverable_block_is_reported_and_left_unchanged() {
     }
     assert_eq!(bench.read(1, bench.cap(1, 1), 3), Err(Status::Corrupt));
     bench.pass(100, &[1, 2, 3]);
-    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [(CHUNK, 3)]);
+    assert_eq!(bench.nodes[&num(1)].core.damage.unrecoverable(9), [(CHUNK, 3)]);
     for server in [1, 2, 3] {
         assert_eq!(bench.read(server, bench.cap(1, 1), 3), Err(Status::Corrupt));
         assert_eq!(bench.nodes[&num(server)].store.verify(CHUNK).unwrap().bad, [3], "nothing was made up");
@@ -146,7 +146,7 @@ fn unrecoverable_block_is_reported_and_left_unchanged() {
     let whole = bench.write(1, bench.cap(1, 1), 3, Range { offset: 3 * 4096, len: 4096 }, 3);
     assert!(matches!(bench.replies[&whole], Reply::Written { .. }));
     bench.pass(130_000, &[1, 2, 3]);
-    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [], "a new block is a good one");
+    assert_eq!(bench.nodes[&num(1)].core.damage.unrecoverable(9), [], "a new block is a good one");
     bench.assert_equal(&[1, 2, 3]);
 }
 
@@ -159,7 +159,7 @@ fn sole_replica_refuses_its_corrupt_block_and_serves_the_others() {
     bench.pass(20, &[1]);
     assert_eq!(bench.replies.get(&part), Some(&Reply::Failed(Status::Corrupt)));
     assert_eq!(bench.read(1, bench.cap(1, 1), 2), Ok(1));
-    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [(CHUNK, 3)]);
+    assert_eq!(bench.nodes[&num(1)].core.damage.unrecoverable(9), [(CHUNK, 3)]);
 }
 
 #[test]

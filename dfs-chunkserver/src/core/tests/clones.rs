@@ -171,7 +171,7 @@ fn unrecoverable_block_allows_finalization_and_clone_and_stays_corrupt() {
     [1, 2].into_iter().for_each(|at| flip_first_block(&bench, at));
     assert_eq!(bench.read(1, bench.cap(1, 1), 0), Err(Status::Corrupt));
     bench.pass(2_000, &[1, 2]);
-    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [(CHUNK, 0)]);
+    assert_eq!(bench.nodes[&num(1)].core.damage.unrecoverable(9), [(CHUNK, 0)]);
     let digest = finalize_all(&mut bench);
     for at in [1, 2] {
         let body = clone_of(&bench, digest);

@@ -41,6 +41,17 @@ impl<T> Jobs<T> {
         self.jobs.remove(&id)
     }
 
+    /// Removes a job, if it still exists and is done.
+    pub(crate) fn remove_if(&mut self, id: JobId, is_done: impl FnOnce(&T) -> bool) -> Option<T> {
+        if is_done(self.jobs.get(&id)?) { self.remove(id) } else { None }
+    }
+
+    /// Like [`Jobs::remove_if`], for a job that must still be [awaiting](Jobs::awaiting) its operations.
+    #[track_caller]
+    pub(crate) fn finish_if(&mut self, id: JobId, is_done: impl FnOnce(&T) -> bool) -> Option<T> {
+        if is_done(self.awaiting(id)) { self.remove(id) } else { None }
+    }
+
     /// Returns the jobs that match, oldest first.
     pub(crate) fn matching(&self, matches: impl Fn(&T) -> bool) -> Vec<JobId> {
         self.jobs.iter().filter(|(_, job)| matches(job)).map(|(id, _)| *id).collect()

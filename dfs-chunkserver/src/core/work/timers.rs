@@ -62,11 +62,7 @@ impl Timers {
     }
 
     pub(crate) fn pop_due(&mut self, now: Micros) -> Option<Timer> {
-        let &(at, timer) = self.due.first()?;
-        if at > now {
-            return None;
-        }
-        self.due.remove(&(at, timer));
-        Some(timer)
+        self.next().filter(|at| *at <= now)?;
+        self.due.pop_first().map(|(_, timer)| timer)
     }
 }

@@ -105,6 +105,7 @@ pub(super) struct Queue {
 }
 
 /// The queues and the policy, without threads or a clock.
+#[derive(Default)]
 struct Jobs {
     /// Most running jobs of each class.
     limit: usize,
@@ -132,23 +133,7 @@ struct Jobs {
 
 impl Jobs {
     fn new(limit: usize, is_rotating: bool) -> Jobs {
-        Jobs {
-            limit,
-            is_rotating,
-            waiting: Default::default(),
-            running: Default::default(),
-            for_clients: 0,
-            contended_until: Micros(0),
-            paused_until: Micros(0),
-            run: (None, 0),
-            read_turn: 0,
-            last_reader: None,
-            shared_until: Micros(0),
-            threads: 0,
-            idle_threads: 0,
-            backlog: Waits::of(1),
-            closed: false,
-        }
+        Jobs { limit, is_rotating, backlog: Waits::of(1), ..Jobs::default() }
     }
 
     fn is_contended(&self, now: Micros) -> bool {

@@ -39,7 +39,7 @@ pub(crate) async fn run(server: Arc<Server>, advertised: String, master: watch::
         if link_address(&conn).is_some()
             && conn.call_frame(Outgoing::new(Op::Ping), PROBE_LIMIT).await.is_ok()
         {
-            let rtt_us = clock::now().0.saturating_sub(sent.0);
+            let rtt_us = clock::since(sent).0;
             base_us = base_us.min(rtt_us);
             server.load.probed(rtt_us - base_us);
         }

@@ -90,10 +90,8 @@ impl Sockets {
     /// Counts the peers for which traffic of a kind is waiting for the network now.
     pub(crate) fn backlogged(&self, traffic: Traffic) -> usize {
         let waits = |socket: &&Socket| {
-            socket
-                .conn
-                .tcp_info()
-                .is_some_and(|info| info.tcpi_notsent_bytes >= BACKLOG_BYTES && info.tcpi_snd_wnd > 0)
+            let info = socket.conn.tcp_info();
+            info.is_some_and(|info| info.tcpi_notsent_bytes >= BACKLOG_BYTES && info.tcpi_snd_wnd > 0)
         };
         let sockets = self.open.values().filter(|socket| socket.traffic == traffic);
         sockets.filter(waits).map(|socket| socket.peer).collect::<BTreeSet<_>>().len()

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dfs_proto::units::Micros;
 
 /// Accumulates the time during which at least `enough` requests wait.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Waits {
     enough: usize,
     /// The start of the current wait, or the last `take` during it.

@@ -164,9 +164,10 @@ impl Disks<'_> {
         os_boot: OsBootId,
     ) -> Result<(Store<RealDisk>, Opened), StartError> {
         let expect = Expect { cluster: label.cluster, server: Some(label.server), os_boot };
-        let pace = ScanOptions { threads: 1, step: &|| {} };
         Store::init(&self.disks[at], label)
-            .and_then(|()| Store::load(self.disks[at].clone(), expect, store_config(self.config), pace))
+            .and_then(|()| {
+                Store::load(self.disks[at].clone(), expect, store_config(self.config), ScanOptions::SERIAL)
+            })
             .map_err(|error| self.named(at, error))
     }
 
@@ -267,17 +268,12 @@ fn check_directory(config: &Config, path: &Path) -> Result<RealDisk, StartError>
         ErrorKind::NotFound => StartError::NoDisk(path.to_owned()),
         _ => unusable(source),
     })?;
-    config
-        .encryption
-        .check(path)
-        .map_err(|why| StartError::NotEncrypted { why, is_new: !path.join(LABEL).exists() })?;
-    match disk.lock() {
-        Ok(()) => {}
-        Err(error) if error.kind() == ErrorKind::WouldBlock => {
-            return Err(StartError::Locked(path.to_owned()));
-        }
-        Err(error) => return Err(unusable(error)),
-    }
+    let not_encrypted = |why| StartError::NotEncrypted { why, is_new: !path.join(LABEL).exists() };
+    config.encryption.check(path).map_err(not_encrypted)?;
+    disk.lock().map_err(|error| match error.kind() {
+        ErrorKind::WouldBlock => StartError::Locked(path.to_owned()),
+        _ => unusable(error),
+    })?;
     let total = disk.space().map_err(unusable)?.total;
     if total < DISK_MIN {
         return Err(StartError::TooSmall { path: path.to_owned(), total });

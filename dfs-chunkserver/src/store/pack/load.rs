@@ -129,15 +129,8 @@ impl<D: Disk> Packs<D> {
         let share = disk.space().ok().and_then(|space| u32::try_from(space.total / DISK_PARTS).ok());
         let size = share.filter(|share| *share > 0).map_or(size, |share| share.min(size));
         let size = size.clamp(SIZE_MIN, SIZE_MAX);
-        let packs = Packs {
-            disk: disk.clone(),
-            label,
-            size,
-            syncing: Mutex::new(()),
-            log: Mutex::new(log),
-            format,
-            garbage: 0.into(),
-        };
+        let (syncing, log) = (Mutex::new(()), Mutex::new(log));
+        let packs = Packs { disk: disk.clone(), label, size, syncing, log, format, garbage: 0.into() };
         let (mut listed, mut torn) = (Vec::new(), BTreeMap::new());
         for number in numbers {
             match packs.load_one(number, &mut listed, &mut torn) {
@@ -182,14 +175,8 @@ impl<D: Disk> Packs<D> {
             pack.len = pack.len.next_multiple_of(BLOCK_SIZE);
             pack.file = Arc::downgrade(&file);
             pack.unreadable = scanned.unreadable;
-            let unsealed = Unsealed {
-                file,
-                entries: scanned.entries,
-                dirty: false,
-                named: true,
-                torn: true,
-                zeros: Default::default(),
-            };
+            let unsealed =
+                Unsealed { entries: scanned.entries, named: true, torn: true, ..Unsealed::new(file) };
             pack.unsealed = (!scanned.unreadable).then_some(unsealed);
         }
         for entry in entries.unwrap_or_default() {
@@ -197,13 +184,8 @@ impl<D: Disk> Packs<D> {
             if !deleted {
                 pack.cover(summary.chunk());
             }
-            listed.push(Listed {
-                summary,
-                location: entry.location(number),
-                idle,
-                lost_writes: false,
-                deleted,
-            });
+            let location = entry.location(number);
+            listed.push(Listed { summary, location, idle, lost_writes: false, deleted });
         }
         self.log.lock().packs.insert(number, pack);
         Ok(())

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use dfs_disk::{Disk, DiskFile, Space};
 use dfs_proto::ids::ChunkId;
 
-use super::format::Record;
+use super::format::{Entry, Record};
 use super::{Log, Pack, Packs, Reserve, head_bytes};
 use crate::store::layout::{PACKS, TRASH, pack_path};
 use crate::store::space::{SHORT_RESERVES, reserve_of};
@@ -64,6 +64,11 @@ impl<F> Pack<F> {
     }
 }
 
+/// Returns the chunks whose last record in a pack is a deletion, or those whose last record is not.
+fn chunks_of(entries: &[Entry], are_deleted: bool) -> impl Iterator<Item = ChunkId> {
+    entries.iter().filter(move |entry| entry.is_deletion() == are_deleted).map(|entry| entry.summary.chunk())
+}
+
 impl<D: Disk> Packs<D> {
     /// Starts a maintenance round. Closes the active pack if it is worth compacting.
     pub(in crate::store) fn age(&self, pressure: Pressure) {
@@ -118,17 +123,13 @@ impl<D: Disk> Packs<D> {
     /// Returns the chunks whose deletion records in `victim` may hide a record in an older pack.
     pub(in crate::store) fn needed_deletions(&self, victim: u32) -> io::Result<BTreeSet<ChunkId>> {
         let entries = self.entries(victim)?;
-        let mut undecided: BTreeSet<ChunkId> =
-            entries.iter().filter(|entry| entry.is_deletion()).map(|entry| entry.summary.chunk()).collect();
+        let mut undecided: BTreeSet<ChunkId> = chunks_of(&entries, true).collect();
         let log = self.log.lock();
         if log.packs.range(..victim).any(|(_, pack)| pack.unreadable) {
             return Ok(undecided);
         }
-        let older: Vec<_> = log
-            .packs
-            .range(..victim)
-            .filter_map(|(number, pack)| Some((*number, pack.ids.clone()?)))
-            .collect();
+        let older = log.packs.range(..victim).filter_map(|(number, pack)| Some((*number, pack.ids.clone()?)));
+        let older: Vec<_> = older.collect();
         drop(log);
         let (mut needed, mut footers) = (BTreeSet::new(), 0);
         for (number, ids) in older {
@@ -137,11 +138,7 @@ impl<D: Disk> Packs<D> {
             }
             footers += 1;
             let held: Vec<ChunkId> = match (footers <= FOOTERS_MAX).then(|| self.entries(number)) {
-                Some(Ok(entries)) => entries
-                    .iter()
-                    .filter(|entry| !entry.is_deletion())
-                    .map(|entry| entry.summary.chunk())
-                    .collect(),
+                Some(Ok(entries)) => chunks_of(&entries, false).collect(),
                 Some(Err(_)) | None => undecided.range(ids).copied().collect(),
             };
             needed.extend(held.into_iter().filter(|id| undecided.remove(id)));
@@ -160,11 +157,8 @@ impl<D: Disk> Packs<D> {
     pub(in crate::store) fn repeat_deletion(&self, victim: u32, id: ChunkId) -> io::Result<()> {
         let mut log = self.log.lock();
         // The chunk may have been created again since. Nothing is sealed during a compaction, so its record is here.
-        let mut newer = log
-            .packs
-            .iter()
-            .rev()
-            .map_while(|(number, pack)| pack.unsealed.as_ref().filter(|_| *number > victim));
+        let packs = log.packs.iter().rev();
+        let mut newer = packs.map_while(|(number, pack)| pack.unsealed.as_ref().filter(|_| *number > victim));
         if newer.any(|unsealed| unsealed.entries.contains_key(&id)) {
             return Ok(());
         }

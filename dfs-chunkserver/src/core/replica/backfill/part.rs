@@ -47,15 +47,8 @@ pub(crate) enum PartStep {
 
 impl Part {
     pub(super) fn new(range: Range) -> Part {
-        Part {
-            range,
-            step: PartStep::Locking,
-            locked: None,
-            entries: Vec::new(),
-            missing: Vec::new(),
-            hashes: Vec::new(),
-            waits: 0,
-        }
+        let (entries, missing, hashes) = Default::default();
+        Part { range, step: PartStep::Locking, locked: None, entries, missing, hashes, waits: 0 }
     }
 
     pub(crate) fn range(&self) -> Range {
@@ -77,12 +70,7 @@ impl Part {
                 self.step = PartStep::Reading(piece);
                 DiskOp::ReadBlocks { chunk, range: piece }
             }
-            PartStep::ReadingTable
-            | PartStep::Comparing
-            | PartStep::Hashing
-            | PartStep::Pulling
-            | PartStep::Reading(_)
-            | PartStep::Sending(_) => return None,
+            _ => return None,
         };
         self.locked = Some(blocks);
         Some(op)
