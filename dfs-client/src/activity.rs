@@ -123,16 +123,6 @@ impl State {
     }
 }
 
-/// Hurries the reads and writes of a file until it is dropped.
-pub(crate) struct Invalidating<'a>(&'a Activity, Ino);
-
-impl Drop for Invalidating<'_> {
-    fn drop(&mut self) {
-        let files = &mut self.0.state.lock().invalidating;
-        files.iter().position(|ino| *ino == self.1).map(|at| files.swap_remove(at));
-    }
-}
-
 /// The accounts of one client. Its actors have the user IDs that the master sees.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
@@ -207,12 +197,15 @@ impl Activity {
         }
     }
 
-    /// Notes that the kernel is invalidating the pages of a file.
-    pub(crate) fn invalidating(&self, ino: Ino) -> Option<Invalidating<'_>> {
+    /// Notes that the kernel is invalidating the pages of a file. Hurries its reads and writes until the result is dropped.
+    pub(crate) fn invalidating(&self, ino: Ino) -> Option<impl Drop> {
         self.has_limits().then(|| {
             self.state.lock().invalidating.push(ino);
             self.gate_changed.notify_waiters();
-            Invalidating(self, ino)
+            scopeguard::guard(ino, move |ino| {
+                let files = &mut self.state.lock().invalidating;
+                files.iter().position(|file| *file == ino).map(|at| files.swap_remove(at));
+            })
         })
     }
 

@@ -30,11 +30,11 @@ use crate::session::Session;
 
 /// The folders that this one uses, and its own state.
 pub(crate) struct Caches<N: Net> {
-    env: Arc<Env<N>>,
-    session: Arc<Session>,
-    leases: Arc<Mutex<Leases>>,
-    dirs: Arc<Dirs<N>>,
-    inodes: Arc<InodeTable>,
+    pub(crate) env: Arc<Env<N>>,
+    pub(crate) session: Arc<Session>,
+    pub(crate) leases: Arc<Mutex<Leases>>,
+    pub(crate) dirs: Arc<Dirs<N>>,
+    pub(crate) inodes: Arc<InodeTable>,
 
     attrs: Mutex<AttrCache>,
     acks: Mutex<CallbackAcks>,
@@ -43,13 +43,8 @@ pub(crate) struct Caches<N: Net> {
 }
 
 impl<N: Net> Caches<N> {
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        leases: &Arc<Mutex<Leases>>,
-        dirs: &Arc<Dirs<N>>,
-        inodes: &Arc<InodeTable>,
-    ) -> Arc<Caches<N>> {
+    pub(crate) fn new(dirs: &Arc<Dirs<N>>, inodes: &Arc<InodeTable>) -> Arc<Caches<N>> {
+        let Dirs { env, session, leases, .. } = &**dirs;
         Arc::new(Caches {
             env: Arc::clone(env),
             session: Arc::clone(session),

@@ -35,21 +35,16 @@ pub(crate) struct ChunkOps<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
     inodes: Arc<InodeTable>,
-    cache: Arc<Caches<N>>,
-    rpc: Arc<Rpc<N>>,
+    pub(crate) cache: Arc<Caches<N>>,
+    pub(crate) rpc: Arc<Rpc<N>>,
 
     /// When a chunk was last found to have moved off an unresponsive server.
     moved: Mutex<Option<Micros>>,
 }
 
 impl<N: Net> ChunkOps<N> {
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        inodes: &Arc<InodeTable>,
-        cache: &Arc<Caches<N>>,
-        rpc: &Arc<Rpc<N>>,
-    ) -> Arc<ChunkOps<N>> {
+    pub(crate) fn new(cache: &Arc<Caches<N>>, rpc: &Arc<Rpc<N>>) -> Arc<ChunkOps<N>> {
+        let Caches { env, session, inodes, .. } = &**cache;
         Arc::new(ChunkOps {
             env: Arc::clone(env),
             session: Arc::clone(session),

@@ -25,6 +25,7 @@ use crate::shared::Shared;
 
 /// A session with a cluster. Clones share the session. Must be created and used within a tokio runtime; the `try_`
 /// methods and [`Client::release`] may be called from any thread.
+#[derive(Clone)]
 pub struct Client<N: Net> {
     pub(crate) shared: Arc<Shared<N>>,
 }
@@ -46,12 +47,6 @@ pub enum ConnectError {
     /// No master accepted the client in time. Contains the last failure.
     #[error("cannot connect to the master: {0}")]
     NoMaster(NetError),
-}
-
-impl<N: Net> Clone for Client<N> {
-    fn clone(&self) -> Self {
-        Client { shared: Arc::clone(&self.shared) }
-    }
 }
 
 impl<N: Net> std::fmt::Debug for Client<N> {

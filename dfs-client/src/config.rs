@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Ino, LogIndex, OsBootId, RequestId, SessionId, Term};
-use dfs_proto::meta::SetTime;
+use dfs_proto::meta::{Creds, SetTime};
 use tokio::sync::oneshot;
 
 use crate::handover::QueueAtRisk;
@@ -213,17 +213,11 @@ pub struct Process {
 pub struct NoUpcalls;
 
 impl Upcalls for NoUpcalls {
-    fn invalidate(&self, _ino: Ino, done: Ack) {
-        done.ack();
-    }
+    fn invalidate(&self, _ino: Ino, _done: Ack) {}
 
-    fn changed(&self, _changed: Changed, done: Ack) {
-        done.ack();
-    }
+    fn changed(&self, _changed: Changed, _done: Ack) {}
 
-    fn forget_all(&self, done: Ack) {
-        done.ack();
-    }
+    fn forget_all(&self, _done: Ack) {}
 
     fn groups(&self, _pid: u32) -> Option<Vec<u32>> {
         None
@@ -261,6 +255,13 @@ pub struct Caller {
     pub gid: u32,
     /// For [`Upcalls::groups`] and [`Upcalls::process`].
     pub pid: u32,
+}
+
+impl Caller {
+    /// Returns the caller's credentials without its supplementary groups.
+    pub(crate) fn creds(self) -> Creds {
+        Creds { uid: self.uid, gid: self.gid, groups: None }
+    }
 }
 
 /// The attributes to change. `None` leaves an attribute as it is.

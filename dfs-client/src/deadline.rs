@@ -1,8 +1,9 @@
-//! The deadline of an operation across all its retries.
+//! The deadline of an operation across all its retries, and the wait for a condition.
 
 use std::time::Duration;
 
 use dfs_proto::conn::Timeouts;
+use tokio::sync::Notify;
 
 use crate::error::{Error, Result};
 
@@ -43,5 +44,18 @@ impl Until {
             Some(at) => tokio::time::timeout_at(at, work).await.map_err(|_elapsed| Error::TimedOut),
             None => Ok(work.await),
         }
+    }
+}
+
+/// Waits until `test` returns a value, which may be at once. Runs it again after each signal of `changed`.
+pub(crate) async fn wait_until<T>(changed: &Notify, mut test: impl FnMut() -> Option<T>) -> T {
+    loop {
+        let mut signal = std::pin::pin!(changed.notified());
+        // From here on no change is missed.
+        signal.as_mut().enable();
+        if let Some(found) = test() {
+            return found;
+        }
+        signal.await;
     }
 }

@@ -34,6 +34,7 @@ use self::grants::Grants;
 use self::queue::Queue;
 use self::tables::{NAME_BYTES, Tables};
 use crate::config::Queueing;
+use crate::deadline::wait_until;
 use crate::env::Env;
 use crate::lease::Leases;
 use crate::net::Net;
@@ -41,9 +42,9 @@ use crate::session::Session;
 
 /// The folders that this one uses, and its own state.
 pub(crate) struct Dirs<N: Net> {
-    env: Arc<Env<N>>,
-    session: Arc<Session>,
-    leases: Arc<Mutex<Leases>>,
+    pub(crate) env: Arc<Env<N>>,
+    pub(crate) session: Arc<Session>,
+    pub(crate) leases: Arc<Mutex<Leases>>,
 
     /// Unset while the client uses no directory leases.
     mode: OnceLock<Queueing>,
@@ -69,15 +70,11 @@ struct State {
 }
 
 impl<N: Net> Dirs<N> {
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        leases: &Arc<Mutex<Leases>>,
-    ) -> Arc<Dirs<N>> {
+    pub(crate) fn new(env: &Arc<Env<N>>, session: &Arc<Session>) -> Arc<Dirs<N>> {
         Arc::new(Dirs {
             env: Arc::clone(env),
             session: Arc::clone(session),
-            leases: Arc::clone(leases),
+            leases: Arc::default(),
             mode: OnceLock::new(),
             state: Mutex::default(),
             changed: Notify::new(),
@@ -111,14 +108,7 @@ impl<N: Net> Dirs<N> {
 
     /// Waits until `test` returns a value.
     async fn until<T>(&self, mut test: impl FnMut(&mut State) -> Option<T>) -> T {
-        loop {
-            let mut changed = std::pin::pin!(self.changed.notified());
-            changed.as_mut().enable();
-            if let Some(found) = test(&mut self.state.lock()) {
-                return found;
-            }
-            changed.await;
-        }
+        wait_until(&self.changed, || test(&mut self.state.lock())).await
     }
 
     /// Extends the leases by the reply to a request that was sent at `sent`.

@@ -44,10 +44,8 @@ impl<N: Net> Shared<N> {
                 let shared = Arc::clone(&self);
                 self.env.spawn(async move {
                     let is_due = || shared.dirs.is_renewal_due(has_opens);
-                    shared
-                        .cache
-                        .renew_dirs(&shared.rpc, Until::within(shared.env.config.master_deadline), is_due)
-                        .await;
+                    let until = Until::within(shared.env.config.master_deadline);
+                    shared.cache.renew_dirs(&shared.rpc, until, is_due).await;
                 });
             }
         }

@@ -1,6 +1,5 @@
 //! [`Env`]: the settings and services that every folder may use. It holds no filesystem state.
 
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 

@@ -2,7 +2,7 @@
 //!
 //! The master enforces the export. Decisions that the client takes without the master must use the mapped user.
 
-use dfs_proto::meta::{Attr, Creds};
+use dfs_proto::meta::Attr;
 use dfs_proto::security::Squash;
 
 use crate::config::Caller;
@@ -21,7 +21,7 @@ impl<N: Net> Env<N> {
 
     /// Returns the caller as the master sees it.
     pub(crate) fn mapped(&self, caller: Caller) -> Caller {
-        let mut creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
+        let mut creds = caller.creds();
         self.net.export().squash.apply(&mut creds);
         Caller { uid: creds.uid, gid: creds.gid, ..caller }
     }

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use dfs_proto::ids::Ino;
 use parking_lot::Mutex;
 
+pub(crate) use self::loose::claim_without_grant;
 pub(crate) use self::open::{Installed, OpenMode, Opening, Truncate};
 pub(crate) use self::staged::Staged;
 
@@ -68,17 +69,8 @@ pub(crate) struct Files<N: Net> {
 }
 
 impl<N: Net> Files<N> {
-    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        dirs: &Arc<Dirs<N>>,
-        inodes: &Arc<InodeTable>,
-        cache: &Arc<Caches<N>>,
-        rpc: &Arc<Rpc<N>>,
-        locks: &Arc<Locks<N>>,
-        io: &Arc<Io<N>>,
-    ) -> Arc<Files<N>> {
+    pub(crate) fn new(io: &Arc<Io<N>>) -> Arc<Files<N>> {
+        let Io { env, session, dirs, inodes, cache, rpc, locks, .. } = &**io;
         Arc::new(Files {
             env: Arc::clone(env),
             session: Arc::clone(session),
@@ -98,15 +90,5 @@ impl<N: Net> Files<N> {
             loose: Mutex::default(),
             staging: Staging::default(),
         })
-    }
-
-    /// Returns whether a handle of the file waits to be reopened.
-    pub(crate) fn is_suspended(&self, ino: Ino) -> bool {
-        self.suspended.lock().contains(ino)
-    }
-
-    /// Wakes the task that sends releases, so that it notices the shutdown.
-    pub(crate) fn stop(&self) {
-        self.releases.stop();
     }
 }

@@ -213,12 +213,10 @@ impl Handover {
             ino: file.ino,
             btime: file.btime,
             access: file.access,
-            first_id: if file.executes {
-                Handle(number).for_execute()
-            } else if file.appends {
-                Handle(number).for_append()
-            } else {
-                Handle(number)
+            first_id: match (file.executes, file.appends) {
+                (true, _) => Handle(number).for_execute(),
+                (false, true) => Handle(number).for_append(),
+                (false, false) => Handle(number),
             },
             cached: file.cached,
             phase: if file.at_risk == AtRisk::default() { SavedPhase::Suspended } else { SavedPhase::Failed },

@@ -58,6 +58,8 @@ pub(crate) use self::sync::{SyncedChunk, Unsynced};
 pub(crate) use self::table::InodeTable;
 pub(crate) use self::write_buffer::{Batch, BatchId, Held};
 
+use self::write_buffer::WriteBuffer;
+use crate::deadline::wait_until;
 use crate::error::Error;
 use crate::rpc::Scope;
 
@@ -85,7 +87,7 @@ impl Inode {
         Inode {
             ino,
             incarnation,
-            state: Mutex::new(State::new(chunk)),
+            state: Mutex::new(State { buffer: WriteBuffer::new(chunk), ..State::default() }),
             changed: Notify::new(),
             turn: tokio::sync::Mutex::new(()),
             map_turns: Default::default(),
@@ -121,25 +123,18 @@ impl Inode {
 
     /// Waits until `test` returns a value. Runs it again after every change.
     pub(crate) async fn until<T>(&self, mut test: impl FnMut(&mut State) -> Option<T>) -> T {
-        loop {
-            let mut changed = std::pin::pin!(self.changed.notified());
-            changed.as_mut().enable();
-            if let Some(found) = test(&mut self.lock()) {
-                return found;
-            }
-            changed.await;
-        }
+        wait_until(&self.changed, || test(&mut self.lock())).await
+    }
+
+    /// Waits until no batch of buffered data is in flight, or the inode has died.
+    pub(crate) async fn until_batches_end(&self) {
+        self.until(|state| (state.is_dead() || state.buffer.batches_in_flight() == 0).then_some(())).await;
     }
 
     /// Returns the id for one write to a chunk slot, once the window allows it. Returns `None` if the inode died.
     pub(crate) async fn take_op(&self, index: ChunkIndex, floor: u64) -> Option<OpId> {
-        self.until(|state| {
-            if state.is_dead() {
-                return Some(None);
-            }
-            state.ops.take(index, floor).map(Some)
-        })
-        .await
+        self.until(|state| if state.is_dead() { Some(None) } else { state.ops.take(index, floor).map(Some) })
+            .await
     }
 
     /// Retires an operation that will not be sent again. `known` says whether its outcome is definite.

@@ -51,15 +51,15 @@ use crate::session::Session;
 
 /// The folders that this one uses, and its own state. Its locks are taken after the inode table and an inode's state.
 pub(crate) struct Io<N: Net> {
-    env: Arc<Env<N>>,
-    session: Arc<Session>,
-    dirs: Arc<Dirs<N>>,
-    inodes: Arc<InodeTable>,
-    cache: Arc<Caches<N>>,
+    pub(crate) env: Arc<Env<N>>,
+    pub(crate) session: Arc<Session>,
+    pub(crate) dirs: Arc<Dirs<N>>,
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) cache: Arc<Caches<N>>,
     pauses: Arc<Pauses<N>>,
-    rpc: Arc<Rpc<N>>,
+    pub(crate) rpc: Arc<Rpc<N>>,
     chunks: Arc<ChunkOps<N>>,
-    locks: Arc<Locks<N>>,
+    pub(crate) locks: Arc<Locks<N>>,
 
     /// The dirty list: inodes with data to write or attributes to commit.
     dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
@@ -68,25 +68,16 @@ pub(crate) struct Io<N: Net> {
 }
 
 impl<N: Net> Io<N> {
-    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        dirs: &Arc<Dirs<N>>,
-        inodes: &Arc<InodeTable>,
-        cache: &Arc<Caches<N>>,
-        pauses: &Arc<Pauses<N>>,
-        rpc: &Arc<Rpc<N>>,
-        chunks: &Arc<ChunkOps<N>>,
-        locks: &Arc<Locks<N>>,
-    ) -> Arc<Io<N>> {
+    pub(crate) fn new(chunks: &Arc<ChunkOps<N>>, locks: &Arc<Locks<N>>, pauses: Arc<Pauses<N>>) -> Arc<Self> {
+        let ChunkOps { cache, rpc, .. } = &**chunks;
+        let Caches { env, session, dirs, inodes, .. } = &**cache;
         Arc::new(Io {
             env: Arc::clone(env),
             session: Arc::clone(session),
             dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             cache: Arc::clone(cache),
-            pauses: Arc::clone(pauses),
+            pauses,
             rpc: Arc::clone(rpc),
             chunks: Arc::clone(chunks),
             locks: Arc::clone(locks),
@@ -120,13 +111,11 @@ impl<N: Net> Io<N> {
     pub(crate) fn note_applied(&self, ino: Ino, index: LogIndex) {
         match self.inodes.get(ino) {
             Some(inode) => inode.lock().sync.note_change(index),
-            None => self.note_change(ino, index, self.session.log_seen().1),
+            None => {
+                let durable = self.session.log_seen().1;
+                self.unsynced.lock().note_change(ino, index, durable);
+            }
         }
-    }
-
-    /// Records that the log record at `index` changed an inode that is not in the table.
-    pub(crate) fn note_change(&self, ino: Ino, index: LogIndex, durable: LogIndex) {
-        self.unsynced.lock().note_change(ino, index, durable);
     }
 
     /// Records that a change of an inode that is not in the table was lost.

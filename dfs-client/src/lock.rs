@@ -12,19 +12,18 @@ mod closing;
 mod local;
 mod reserved;
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
+use scopeguard::{ScopeGuard, guard};
 use tokio::sync::Semaphore;
 
 use crate::deadline::Until;
 use crate::env::Env;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, OpenFile};
-use crate::inode::{InodeTable, LockQuotas};
+use crate::inode::{FileHandle, Inode, InodeTable, LockQuotas, OpenFile};
 use crate::net::Net;
 use crate::rpc::{Refused, Rpc};
 use crate::session::Session;
@@ -37,16 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an interrupted request waits for the reply to its cancellation. The lock may have been granted by then.
 const CANCEL_WAIT: Duration = Duration::from_millis(50);
 
-/// A lock request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LockAsk {
-    /// The kernel's lock owner: a process's file table, or an open file description.
-    pub owner: u64,
-    /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`crate::Client::flock`].
-    pub pid: u32,
-    pub range: Range,
-    pub kind: LockKind,
-}
+/// A lock request. Its `owner` is the kernel's lock owner: a process's file table, or an open file description. Its `pid` is
+/// reported by F_GETLK. Tag that with [`LockClass::Fcntl`] to make the lock independent of [`crate::Client::flock`].
+pub type LockAsk = Locked<u64>;
 
 /// The folders that this one uses, and its own state.
 pub(crate) struct Locks<N: Net> {
@@ -61,15 +53,10 @@ pub(crate) struct Locks<N: Net> {
 }
 
 impl<N: Net> Locks<N> {
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        inodes: &Arc<InodeTable>,
-        rpc: &Arc<Rpc<N>>,
-    ) -> Arc<Locks<N>> {
+    pub(crate) fn new(rpc: &Arc<Rpc<N>>, inodes: &Arc<InodeTable>) -> Arc<Locks<N>> {
         Arc::new(Locks {
-            env: Arc::clone(env),
-            session: Arc::clone(session),
+            env: Arc::clone(&rpc.env),
+            session: Arc::clone(&rpc.session),
             inodes: Arc::clone(inodes),
             rpc: Arc::clone(rpc),
             quotas: LockQuotas::default(),
@@ -93,11 +80,15 @@ impl<N: Net> Locks<N> {
         let wait = interrupted.is_some().then(|| self.env.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
         // Registered before the request, because the notification can overtake the reply.
-        let _waiter = wait.map(|number| Waiter::begin(inode, number));
-        let mut unanswered = Unanswered { locks: self, file, request: Some(request) };
+        let _waiter = wait.map(|number| {
+            inode.lock().locks.begin_wait(number);
+            guard(number, |number| inode.lock().locks.end_wait(number))
+        });
+        // A request that is dropped or times out is withdrawn, because the master may have granted or queued it.
+        let unanswered = guard(request, |request| self.withdraw(file, request));
         let result = self.acquire(file, request, interrupted).await;
         if result != Err(Error::TimedOut) {
-            unanswered.request = None;
+            ScopeGuard::into_inner(unanswered);
         }
         result
     }
@@ -111,11 +102,8 @@ impl<N: Net> Locks<N> {
         let inode = &file.inode;
         let SetLock { owner, range, kind, wait, .. } = request;
         let (Some(number), Some(interrupted)) = (wait, interrupted) else {
-            return self
-                .set_lock(file, &request, self.env.default_deadline())
-                .await?
-                .then_some(())
-                .ok_or(Error::Locked);
+            let is_held = self.set_lock(file, &request, self.env.default_deadline()).await?;
+            return if is_held { Ok(()) } else { Err(Error::Locked) };
         };
         // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
         let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
@@ -268,7 +256,7 @@ impl<N: Net> Locks<N> {
         let parts = {
             let mut state = inode.lock();
             state.locks.end_local();
-            state.locks.parts(request.owner, request.range)
+            state.locks.held().parts(request.owner, request.range)
         };
         for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
             let part = SetLock { range, kind, wait: None, ..request };
@@ -330,39 +318,5 @@ impl<N: Net> Locks<N> {
         let request = TestLock { ino: inode.ino, owner, range, kind };
         let held = self.rpc.call_in(&request, inode.scope(), until).await?.held;
         Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
-    }
-}
-
-/// Withdraws a request that is dropped or times out. The master may have granted or queued it.
-struct Unanswered<'a, N: Net> {
-    locks: &'a Arc<Locks<N>>,
-    file: &'a Arc<OpenFile>,
-    request: Option<SetLock>,
-}
-
-impl<N: Net> Drop for Unanswered<'_, N> {
-    fn drop(&mut self) {
-        if let Some(request) = self.request {
-            self.locks.withdraw(self.file, request);
-        }
-    }
-}
-
-/// Registers a numbered request as waiting in the master's queue, until it is dropped.
-struct Waiter<'a> {
-    inode: &'a Inode,
-    number: u64,
-}
-
-impl<'a> Waiter<'a> {
-    fn begin(inode: &'a Inode, number: u64) -> Waiter<'a> {
-        inode.lock().locks.begin_wait(number);
-        Waiter { inode, number }
-    }
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        self.inode.lock().locks.end_wait(self.number);
     }
 }

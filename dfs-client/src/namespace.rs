@@ -54,23 +54,12 @@ pub(crate) struct Namespace<N: Net> {
 }
 
 impl<N: Net> Namespace<N> {
-    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        leases: &Arc<Mutex<Leases>>,
-        dirs: &Arc<Dirs<N>>,
-        inodes: &Arc<InodeTable>,
-        cache: &Arc<Caches<N>>,
-        rpc: &Arc<Rpc<N>>,
-        io: &Arc<Io<N>>,
-        files: &Arc<Files<N>>,
-        prefetch: &Arc<Prefetch<N>>,
-    ) -> Arc<Namespace<N>> {
+    pub(crate) fn new(io: &Arc<Io<N>>, files: &Arc<Files<N>>, prefetch: &Arc<Prefetch<N>>) -> Arc<Self> {
+        let Io { env, session, dirs, inodes, cache, rpc, .. } = &**io;
         Arc::new(Namespace {
             env: Arc::clone(env),
             session: Arc::clone(session),
-            leases: Arc::clone(leases),
+            leases: Arc::clone(&dirs.leases),
             dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             cache: Arc::clone(cache),
@@ -114,9 +103,9 @@ impl<N: Net> Namespace<N> {
     /// Makes the next fsync of each inode fail.
     fn note_lost(&self, inos: impl IntoIterator<Item = Ino>) {
         let mut changes = self.dir_changes.lock();
-        inos.into_iter()
-            .filter(|ino| changes.lose(*ino))
-            .for_each(|ino| self.env.upcalls.change_at_risk(ino, true));
+        for ino in inos.into_iter().filter(|ino| changes.lose(*ino)) {
+            self.env.upcalls.change_at_risk(ino, true);
+        }
     }
 
     /// Returns whether a change of the inode, or in it, was lost. It does so once per loss, to a caller that is still waiting.

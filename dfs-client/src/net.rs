@@ -6,7 +6,6 @@
 
 pub mod tcp;
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

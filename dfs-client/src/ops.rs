@@ -18,7 +18,6 @@ mod publish;
 mod upload;
 mod statfs;
 mod sync_all;
-mod takeover;
 mod validity;
 mod warm;
 mod xattrs;

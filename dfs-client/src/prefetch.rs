@@ -37,17 +37,8 @@ pub(crate) struct Prefetch<N: Net> {
 }
 
 impl<N: Net> Prefetch<N> {
-    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        dirs: &Arc<Dirs<N>>,
-        inodes: &Arc<InodeTable>,
-        cache: &Arc<Caches<N>>,
-        rpc: &Arc<Rpc<N>>,
-        io: &Arc<Io<N>>,
-        files: &Arc<Files<N>>,
-    ) -> Arc<Prefetch<N>> {
+    pub(crate) fn new(io: &Arc<Io<N>>, files: &Arc<Files<N>>) -> Arc<Prefetch<N>> {
+        let Io { env, session, dirs, inodes, cache, rpc, .. } = &**io;
         Arc::new(Prefetch {
             env: Arc::clone(env),
             session: Arc::clone(session),

@@ -38,8 +38,8 @@ use crate::session::Session;
 
 /// The folders that this one uses, and its own state.
 pub(crate) struct Rpc<N: Net> {
-    env: Arc<Env<N>>,
-    session: Arc<Session>,
+    pub(crate) env: Arc<Env<N>>,
+    pub(crate) session: Arc<Session>,
     leases: Arc<Mutex<Leases>>,
     dirs: Arc<Dirs<N>>,
     events: Box<dyn RpcEvents>,
@@ -53,13 +53,8 @@ pub(crate) struct Rpc<N: Net> {
 }
 
 impl<N: Net> Rpc<N> {
-    pub(crate) fn new(
-        env: &Arc<Env<N>>,
-        session: &Arc<Session>,
-        leases: &Arc<Mutex<Leases>>,
-        dirs: &Arc<Dirs<N>>,
-        events: Box<dyn RpcEvents>,
-    ) -> Arc<Rpc<N>> {
+    pub(crate) fn new(dirs: &Arc<Dirs<N>>, events: Box<dyn RpcEvents>) -> Arc<Rpc<N>> {
+        let Dirs { env, session, leases, .. } = &**dirs;
         Arc::new(Rpc {
             env: Arc::clone(env),
             session: Arc::clone(session),
@@ -75,7 +70,7 @@ impl<N: Net> Rpc<N> {
 
     /// Returns the version of the cached chunk server list.
     pub(crate) fn servers_epoch(&self) -> u64 {
-        self.servers.lock().epoch()
+        self.servers.lock().epoch
     }
 
     pub(crate) fn servers_digest(&self) -> Option<u64> {

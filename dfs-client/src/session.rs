@@ -25,11 +25,11 @@ use tokio::sync::Notify;
 pub(crate) use self::link_state::View;
 pub(crate) use self::master_clock::Stamp;
 
-use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
 use self::releases::LazyReleases;
 use self::request_ids::RequestIds;
 use crate::clock::Clock;
+use crate::deadline::wait_until;
 use crate::net::LinkId;
 
 /// The id of a client without a session.
@@ -41,7 +41,8 @@ const REQUESTS_MAX: u64 = 60_000;
 #[derive(Debug)]
 pub(crate) struct Session {
     state: ProfiledMutex<State>,
-    view: Watched,
+    view: Mutex<View>,
+    view_changed: Notify,
     turn: Mutex<()>,
     releases: Mutex<LazyReleases>,
     local_clock: Arc<Clock>,
@@ -50,7 +51,7 @@ pub(crate) struct Session {
     id_retired: Notify,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     id: SessionId,
     /// The session of a crashed predecessor, until it is ended.
@@ -85,6 +86,12 @@ pub(crate) struct Facts {
     promise_ms: u64,
 }
 
+impl Default for Facts {
+    fn default() -> Facts {
+        Facts { chunk_size: ChunkSize::DEFAULT, lease_ms: 0, server_lease_ms: 0, cache_ms: 0, promise_ms: 0 }
+    }
+}
+
 impl Facts {
     /// Returns how long a metadata lease lasts.
     pub(crate) fn metadata_lease_ms(&self) -> u64 {
@@ -107,35 +114,10 @@ impl Session {
     }
 
     pub(crate) fn new(local_clock: Arc<Clock>) -> Session {
-        let facts = Facts {
-            chunk_size: ChunkSize::DEFAULT,
-            lease_ms: 0,
-            server_lease_ms: 0,
-            cache_ms: 0,
-            promise_ms: 0,
-        };
-        let state = State {
-            id: NO_SESSION,
-            crashed: None,
-            clock: MasterClock::default(),
-            lease_until: Micros(0),
-            cache_until: Micros(0),
-            last_sent: Micros(0),
-            last_received: Micros(0),
-            facts,
-            term: Term(0),
-            seen: LogIndex(0),
-            durable: LogIndex(0),
-            requests: RequestIds::default(),
-            next_handle: 0,
-            op_floor: 0,
-            suspected: false,
-        };
-        let view =
-            Watched::new(View { link: None, incarnation: 0, closed: false, denied: false, frozen: false });
         Session {
-            state: ProfiledMutex::new("session", state),
-            view,
+            state: ProfiledMutex::new("session", State { id: NO_SESSION, ..State::default() }),
+            view: Mutex::default(),
+            view_changed: Notify::new(),
             turn: Mutex::default(),
             releases: Mutex::default(),
             local_clock,
@@ -149,7 +131,7 @@ impl Session {
     }
 
     pub(crate) fn incarnation(&self) -> u64 {
-        self.view.get().incarnation
+        self.view().incarnation
     }
 
     pub(crate) fn handle(&self) -> Handle {
@@ -172,12 +154,8 @@ impl Session {
     /// Returns how much longer grants are valid. In a group this is shorter than the session's lease, so that a new leader
     /// need not wait long for a dead client.
     pub(crate) fn cache_left(&self, now: Micros) -> Duration {
-        let state = self.state.lock();
-        let until = if state.facts.cache_ms == 0 {
-            state.lease_until
-        } else {
-            state.lease_until.min(state.cache_until)
-        };
+        let State { facts, lease_until, cache_until, .. } = *self.state.lock();
+        let until = if facts.cache_ms == 0 { lease_until } else { lease_until.min(cache_until) };
         Duration::from_micros(until.0.saturating_sub(now.0))
     }
 
@@ -263,18 +241,11 @@ impl Session {
     }
 
     pub(crate) async fn take_request_id(&self) -> Ticket<'_> {
-        loop {
-            let mut freed = std::pin::pin!(self.id_retired.notified());
-            freed.as_mut().enable();
-            {
-                let mut state = self.state.lock();
-                let lowest = state.requests.lowest_unanswered().0;
-                if state.requests.next().0 < lowest + REQUESTS_MAX {
-                    return Ticket { session: self, id: state.requests.take() };
-                }
-            }
-            freed.await;
-        }
+        let take = || {
+            let requests = &mut self.state.lock().requests;
+            (requests.next().0 < requests.lowest_unanswered().0 + REQUESTS_MAX).then(|| requests.take())
+        };
+        Ticket { session: self, id: wait_until(&self.id_retired, take).await }
     }
 
     pub(crate) fn lowest_unanswered(&self) -> RequestId {
@@ -294,7 +265,7 @@ impl Session {
 
     pub(crate) fn link_down(&self) {
         self.assert_in_step();
-        self.view.modify(|view| view.link = None);
+        self.modify_view(|view| view.link = None);
         self.wake.notify_one();
     }
 
@@ -307,16 +278,16 @@ impl Session {
     /// Fails all requests that wait for a link, and ends the lease, so that nothing is served from a cache or buffered.
     pub(crate) fn deny(&self) {
         self.state.lock().lease_until = Micros(0);
-        self.view.modify(|view| view.denied = true);
+        self.modify_view(|view| view.denied = true);
     }
 
     /// Lets requests wait for a link again, after [`Session::deny`].
     pub(crate) fn admit(&self) {
-        self.view.modify(|view| view.denied = false);
+        self.modify_view(|view| view.denied = false);
     }
 
     pub(crate) fn close(&self) {
-        self.view.modify(|view| view.closed = true);
+        self.modify_view(|view| view.closed = true);
         self.wake.notify_one();
     }
 
@@ -330,13 +301,8 @@ impl Session {
         self.releases.lock().are_taken = opened.takes_releases;
         let mut state = self.state.lock();
         state.id = opened.session;
-        state.facts = Facts {
-            chunk_size: opened.chunk_size,
-            lease_ms: opened.lease_ms,
-            server_lease_ms: opened.server_lease_ms,
-            cache_ms: opened.cache_ms,
-            promise_ms: opened.promise_ms,
-        };
+        let SessionOpened { chunk_size, lease_ms, server_lease_ms, cache_ms, promise_ms, .. } = *opened;
+        state.facts = Facts { chunk_size, lease_ms, server_lease_ms, cache_ms, promise_ms };
         self.local_clock.cover(opened.lease_ms.max(opened.promise_ms));
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
@@ -374,20 +340,10 @@ impl Session {
         Duration::from_micros(now.0.saturating_sub(self.state.lock().last_sent.0))
     }
 
-    /// Returns the current state of the link.
-    pub(crate) fn view(&self) -> View {
-        self.view.get()
-    }
-
-    /// Waits until `pick` returns a value for the state of the link.
-    pub(crate) fn wait_for<T>(&self, pick: impl Fn(&View) -> Option<T>) -> impl Future<Output = T> {
-        self.view.wait(pick)
-    }
-
     /// Makes the link available to requests. A new session begins its incarnation.
     pub(crate) fn publish(&self, link: LinkId, is_new: bool) {
         self.assert_in_step();
-        self.view.modify(|view| {
+        self.modify_view(|view| {
             assert!(view.link.replace(link).is_none(), "a second link was published");
             view.incarnation += u64::from(is_new);
             view.denied = false;

@@ -1,4 +1,4 @@
-//! [`Shared`]: builds the folders from the bottom up, and gives each one the folders that it uses.
+//! [`Shared`]: builds the folders from the bottom up, and each one takes those that it uses from the folders below it.
 //!
 //! Only the top layer (`ops`, `client` and `dispatch`) sees all of them. No folder holds one above it.
 //!
@@ -64,24 +64,22 @@ impl<N: Net> Shared<N> {
     pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Shared<N> {
         let env = Arc::new(Env::new(config, net, upcalls));
         let session = Arc::new(Session::new(Arc::clone(&env.clock)));
-        let leases = Arc::default();
         let inodes = Arc::default();
-        let dirs = Dirs::new(&env, &session, &leases);
-        let cache = Caches::new(&env, &session, &leases, &dirs, &inodes);
+        let dirs = Dirs::new(&env, &session);
+        let cache = Caches::new(&dirs, &inodes);
         let pauses = Pauses::new(&env, &inodes);
         let events = Invalidator { cache: Arc::clone(&cache), pauses: Arc::clone(&pauses) };
-        let rpc = Rpc::new(&env, &session, &leases, &dirs, Box::new(events));
-        let chunks = ChunkOps::new(&env, &session, &inodes, &cache, &rpc);
-        let locks = Locks::new(&env, &session, &inodes, &rpc);
-        let io = Io::new(&env, &session, &dirs, &inodes, &cache, &pauses, &rpc, &chunks, &locks);
-        let files = Files::new(&env, &session, &dirs, &inodes, &cache, &rpc, &locks, &io);
-        let prefetch = Prefetch::new(&env, &session, &dirs, &inodes, &cache, &rpc, &io, &files);
-        let namespace =
-            Namespace::new(&env, &session, &leases, &dirs, &inodes, &cache, &rpc, &io, &files, &prefetch);
+        let rpc = Rpc::new(&dirs, Box::new(events));
+        let chunks = ChunkOps::new(&cache, &rpc);
+        let locks = Locks::new(&rpc, &inodes);
+        let io = Io::new(&chunks, &locks, Arc::clone(&pauses));
+        let files = Files::new(&io);
+        let prefetch = Prefetch::new(&io, &files);
+        let namespace = Namespace::new(&io, &files, &prefetch);
         Shared {
             env,
             session,
-            leases,
+            leases: Arc::clone(&dirs.leases),
             dirs,
             inodes,
             cache,

@@ -45,17 +45,10 @@ pub(crate) struct KnownXattrs {
 pub(super) struct AttrCache {
     bare: Marks<LeaseStamp>,
     summaries: Marks<(KnownXattrs, LeaseStamp)>,
-    /// The attributes of directories after a change by this client.
-    dirs: BTreeMap<Ino, Dir>,
+    /// The attributes of directories after a change by this client, with the log index of that change.
+    dirs: BTreeMap<Ino, (CachedAttr, LogIndex)>,
     /// Replies up to this index may predate an invalidation, and are not cached.
     floor: LogIndex,
-}
-
-/// A directory's attributes, and the change that they come from.
-#[derive(Clone, Copy, Debug)]
-struct Dir {
-    seen: CachedAttr,
-    index: LogIndex,
 }
 
 /// The lease of a bare inode, saved during a local change of another attribute.
@@ -67,11 +60,11 @@ pub(crate) struct Bare {
 
 impl AttrCache {
     pub(super) fn note(&mut self, attr: &Attr, told: LeaseStamp) {
-        if !has_nothing_to_lose(attr) {
+        if has_nothing_to_lose(attr) {
+            self.bare.insert_within(BARE_MAX, attr.ino, told);
+        } else {
             self.bare.remove(attr.ino);
-            return;
         }
-        self.bare.insert_within(BARE_MAX, attr.ino, told);
     }
 
     fn invalidate(&mut self, ino: Ino, seen: LogIndex) {
@@ -83,14 +76,14 @@ impl AttrCache {
     }
 
     fn note_dir(&mut self, attr: Attr, told: LeaseStamp, index: LogIndex) {
-        let old = self.dirs.get(&attr.ino).map_or(self.floor, |dir| dir.index);
+        let old = self.dirs.get(&attr.ino).map_or(self.floor, |(_, index)| *index);
         if index <= old {
             return;
         }
         if self.dirs.len() >= DIRS_MAX {
             self.dirs.clear();
         }
-        self.dirs.insert(attr.ino, Dir { seen: CachedAttr { attr, told }, index });
+        self.dirs.insert(attr.ino, (CachedAttr { attr, told }, index));
     }
 }
 
@@ -131,7 +124,7 @@ impl<N: Net> Caches<N> {
 
     /// Returns a directory's attributes as of this client's last change, while their lease holds.
     pub(crate) fn dir_attr(&self, ino: Ino) -> Option<CachedAttr> {
-        let seen = self.attrs.lock().dirs.get(&ino)?.seen;
+        let (seen, _) = *self.attrs.lock().dirs.get(&ino)?;
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
@@ -139,15 +132,11 @@ impl<N: Net> Caches<N> {
     pub(crate) fn bare_lease(&self, ino: Ino) -> Option<LeaseStamp> {
         let told = {
             let attrs = self.attrs.lock();
-            let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
+            let dir = attrs.dirs.get(&ino).map(|(dir, _)| dir).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
-        let leased = || {
-            self.dirs
-                .permissions(ino)
-                .filter(|(attr, _)| has_nothing_to_lose(attr))
-                .map(|(attr, _)| attr.told)
-        };
+        let is_bare = |attr: &CachedAttr| has_nothing_to_lose(attr);
+        let leased = || Some(self.dirs.permissions(ino)?.0).filter(is_bare).map(|attr| attr.told);
         told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero()).or_else(leased)
     }
 

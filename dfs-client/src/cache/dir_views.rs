@@ -18,9 +18,8 @@ impl<N: Net> Caches<N> {
         let Ok(_turn) = until.bound(self.renewing.lock()).await else { return };
         if is_due() {
             let dirs = Arc::clone(&self.dirs);
-            _ = rpc
-                .apply(&RenewDirs {}, Scope::Any, until, move |reply| dirs.renewed(reply.body, reply.sent))
-                .await;
+            let step = move |reply: Reply<_>| dirs.renewed(reply.body, reply.sent);
+            _ = rpc.apply(&RenewDirs {}, Scope::Any, until, step).await;
         }
     }
 
@@ -54,10 +53,8 @@ impl<N: Net> Caches<N> {
             }
             reply
         };
-        match rpc
-            .apply_as(caller, Scope::Any, until, |creds| LeaseDir { creds, ..request.clone() }, step)
-            .await
-        {
+        let make = |creds| LeaseDir { creds, ..request.clone() };
+        match rpc.apply_as(caller, Scope::Any, until, make, step).await {
             Err(Error::NotSupported) => Ok(None),
             reply => reply.map(Some),
         }

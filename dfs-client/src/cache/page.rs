@@ -91,36 +91,22 @@ impl<N: Net> Caches<N> {
         until.bound(self.dirs.request_ended(dir)).await?;
         self.revive(rpc, dir, until).await;
         let requested = self.env.now();
-        if let Some((Listing { parent, entries, end }, told)) = self.dirs.list(dir, cookie) {
+        let (listing, told, index) = match self.dirs.list(dir, cookie) {
             // The table has all of this client's commits.
-            let index = LogIndex(u64::MAX);
-            return Ok(Page {
-                after: cookie,
-                requested,
-                told,
-                index,
-                parent,
-                entries: whole_groups(entries, end),
-                end,
-            });
-        }
-        let (listing, told, index) = Box::pin(self.request_page(rpc, dir, cookie, until)).await?;
-        {
-            let mut attrs = self.attrs.lock();
-            for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
-                attrs.note(attr, told);
+            Some((listing, told)) => (listing, told, LogIndex(u64::MAX)),
+            None => {
+                let (listing, told, index) = Box::pin(self.request_page(rpc, dir, cookie, until)).await?;
+                let mut attrs = self.attrs.lock();
+                for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
+                    attrs.note(attr, told);
+                }
+                (listing, told, index)
             }
-        }
-        Ok(Page {
-            after: cookie,
-            requested,
-            told,
-            index,
-            parent: listing.parent,
-            // An empty page that is not the end would make the caller loop forever.
-            end: listing.end || listing.entries.is_empty(),
-            entries: whole_groups(listing.entries, listing.end),
-        })
+        };
+        // An empty page that is not the end would make the caller loop forever.
+        let end = listing.end || listing.entries.is_empty();
+        let entries = whole_groups(listing.entries, listing.end);
+        Ok(Page { after: cookie, requested, told, index, parent: listing.parent, entries, end })
     }
 
     async fn request_page(

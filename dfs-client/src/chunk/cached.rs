@@ -87,10 +87,8 @@ impl<N: Net> ChunkOps<N> {
         let _turn = inode.map_turn(index).await;
         let (has_content, is_hole) = {
             let state = inode.lock();
-            (
-                state.content(index).is_some(),
-                state.may_cache() && state.locations().get(index) == Some(&Mapped::Hole),
-            )
+            let is_hole = state.may_cache() && state.locations().get(index) == Some(&Mapped::Hole);
+            (state.content(index).is_some(), is_hole)
         };
         if has_content || is_hole {
             return Ok(has_content);

@@ -163,10 +163,8 @@ impl<N: Net> ChunkOps<N> {
     pub(super) async fn read_fragment(&self, fragment: FragmentPlace, range: Range, until: Until) -> Attempt {
         let request = (fragment.capability, range);
         let (timeouts, fresh) = (until.transfer(self.env.config.chunk_deadline), self.fresh_lease());
-        let reply = self
-            .rpc
-            .call_server(fragment.member.server, read_request(request).to_message(Op::Read), timeouts)
-            .await;
+        let message = read_request(request).to_message(Op::Read);
+        let reply = self.rpc.call_server(fragment.member.server, message, timeouts).await;
         self.data_of(fragment.member, request, (reply, fresh), until).await
     }
 

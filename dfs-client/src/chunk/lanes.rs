@@ -15,8 +15,7 @@ use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Inode, Mapped};
 use crate::net::{Net, NetError};
-use crate::rpc::LARGE_BYTES;
-use crate::rpc::{Admission, Refused};
+use crate::rpc::{Admission, LARGE_BYTES, Refused};
 
 /// The pause before a learner is asked again for blocks that it is still fetching.
 const POLL: Duration = Duration::from_millis(50);
@@ -78,9 +77,8 @@ impl<N: Net> ChunkOps<N> {
             Ok(frame) => {
                 inode.lock().crowd.note_readers(frame.header.load.queue, now);
                 let bytes = self.accept(&frame, (Op::Read, range), fresh, until).await?;
-                return Ok(bytes
-                    .filter(|_| self.is_unchanged(inode, &lane))
-                    .map_or(LaneRead::UseMembers, LaneRead::Data));
+                let current = bytes.filter(|_| self.is_unchanged(inode, &lane));
+                return Ok(current.map_or(LaneRead::UseMembers, LaneRead::Data));
             }
             Err(NetError::Status(Status::Recovering, _)) => FETCH_WAIT_MS,
             Err(NetError::Status(Status::NoChunk | Status::WrongChunkVersion, _)) => BEGIN_WAIT_MS,

@@ -26,6 +26,10 @@ pub(crate) struct MapView {
 }
 
 impl MapView {
+    pub(crate) fn new(map: &ReadMap) -> MapView {
+        MapView { places: map.places.iter().cloned().map(Arc::new).collect(), size_epoch: map.size_epoch }
+    }
+
     pub(crate) fn at(&self, index: ChunkIndex) -> Mapped {
         let place = self.places.iter().find(|place| place.index == index);
         place.map_or(Mapped::Hole, |place| Mapped::Place(Arc::clone(place)))
@@ -253,10 +257,4 @@ pub(super) fn map_write(
     only: Option<ChunkId>,
 ) -> MapWrite {
     MapWrite { ino: inode.ino, index, failed, only, acked: None, since: None }
-}
-
-impl MapView {
-    pub(crate) fn new(map: &ReadMap) -> MapView {
-        MapView { places: map.places.iter().cloned().map(Arc::new).collect(), size_epoch: map.size_epoch }
-    }
 }

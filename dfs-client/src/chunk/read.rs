@@ -60,15 +60,6 @@ pub(crate) enum Source {
     Map(MapView),
 }
 
-impl Source {
-    fn size_epoch(&self) -> SizeEpoch {
-        match self {
-            Source::Grant(size_epoch) => *size_epoch,
-            Source::Map(view) => view.size_epoch,
-        }
-    }
-}
-
 impl<N: Net> ChunkOps<N> {
     /// Returns the location of a piece, or `None` for a hole. The read took the file's size in `size_epoch`.
     pub(crate) async fn place_of(
@@ -173,10 +164,9 @@ impl<N: Net> ChunkOps<N> {
         let hashes = self.query_members(inode, wanted, (source, &mut lost), until).await?;
         // The chunk has a lost range. Only its data, not its hashes, shows whether this piece is affected.
         if lost.is_some() {
-            Err(Error::NotSupported.into())
-        } else {
-            Ok(unit.padded(&hashes, piece.range.len))
+            return Err(Error::NotSupported.into());
         }
+        Ok(unit.padded(&hashes, piece.range.len))
     }
 
     /// Sets `lost` to the location that has answered, if it has a lost range. A crash's loss does not count in a file that is
@@ -194,7 +184,7 @@ impl<N: Net> ChunkOps<N> {
         let (mut primary, mut was_unreadable) = (false, false);
         // The member that redirected the read to a primary which failed it, or which the location does not name.
         let mut pending: Option<Member> = None;
-        let size_epoch = source.size_epoch();
+        let (Source::Grant(size_epoch) | Source::Map(MapView { size_epoch, .. })) = source;
         let mut backoff = Backoff::default();
         let (mut corrupt, mut corrupt_rounds) = (0, 0);
         let (mut uses_lanes, mut lane_refused) = (wanted.op == Op::Read, None);
@@ -240,12 +230,8 @@ impl<N: Net> ChunkOps<N> {
                 }
             };
             if let Some(lane) = lane.filter(|lane| first == Some(lane.learner)) {
-                let read = self.read_lane(
-                    inode,
-                    (&place, lane, piece.range),
-                    (&mut admission, &mut lane_refused),
-                    until,
-                );
+                let state = (&mut admission, &mut lane_refused);
+                let read = self.read_lane(inode, (&place, lane, piece.range), state, until);
                 match Box::pin(read).await? {
                     LaneRead::Data(bytes) => return Ok(bytes),
                     LaneRead::Retry => until.check()?,
@@ -253,15 +239,14 @@ impl<N: Net> ChunkOps<N> {
                 }
                 continue;
             }
-            let (member, next) = match first {
-                Some(first) => match self
-                    .query_member(inode, &place, (first, &tried, &mut admission), wanted, until)
-                    .await?
+            let (member, next) = if let Some(first) = first {
+                match self.query_member(inode, &place, (first, &tried, &mut admission), wanted, until).await?
                 {
                     Ok(bytes) => return Ok(bytes),
                     Err((member, next)) => (Some(member), next),
-                },
-                None => (None, ChunkNext::NewPlace),
+                }
+            } else {
+                (None, ChunkNext::NewPlace)
             };
             match next {
                 ChunkNext::Fail(error) => return Err(error.into()),
@@ -320,13 +305,13 @@ impl<N: Net> ChunkOps<N> {
         if !stripe.is_sound() {
             return Err(Error::Io.into());
         }
-        if wanted.op == Op::DataMap {
-            return self.coded_data_map(stripe, until).await;
-        }
-        if wanted.op == Op::ReadHashes {
-            return self.coded_hashes(stripe, (wanted.piece.range, wanted.unit), until).await;
-        }
-        let read = self.read_coded(place, stripe, wanted.piece.range, until).await?;
+        let read = match wanted.op {
+            Op::DataMap => return self.coded_data_map(stripe, until).await,
+            Op::ReadHashes => {
+                return self.coded_hashes(stripe, (wanted.piece.range, wanted.unit), until).await;
+            }
+            _ => self.read_coded(place, stripe, wanted.piece.range, until).await?,
+        };
         if read.is_err() && stripe.is_lost {
             log::error!(chunk:% = place.chunk(); "read failed: too many fragments are lost; see `dfs damaged`");
             return Err(Error::Io.into());
@@ -351,10 +336,8 @@ impl<N: Net> ChunkOps<N> {
             Outgoing { flags: wanted.unit.to_flags(), ..message }
         };
         let (timeouts, fresh) = (until.transfer(admission.deadline()), self.fresh_lease());
-        let (from, reply) = self
-            .rpc
-            .call_either((place.chunk(), &place.members, tried), first, range.len, message, timeouts)
-            .await;
+        let either = (place.chunk(), &place.members[..], tried);
+        let (from, reply) = self.rpc.call_either(either, first, range.len, message, timeouts).await;
         admission.release(reply.is_ok().then_some(from.server));
         if let Ok(frame) = &reply
             && usize::from(frame.header.load.queue) > place.members.len()
@@ -406,19 +389,11 @@ impl<N: Net> ChunkOps<N> {
             // Not reported: excluding an unresponsive member fences all members until its lease expires, and a read can
             // use the others.
             ChunkNext::Suspect { dead: false } => {}
+            // The server reports the block to the master. The client only logs it.
             ChunkNext::Corrupt => {
-                // The server reports the block to the master. The client only logs it.
-                log::warn!(
-                    chunk:%, server:% = member.server;
-                    "corrupt block; reading another replica"
-                );
+                log::warn!(chunk:%, server:% = member.server; "corrupt block; reading another replica")
             }
-            ChunkNext::Again
-            | ChunkNext::Elsewhere
-            | ChunkNext::Primary
-            | ChunkNext::NewPlace
-            | ChunkNext::OldEpoch
-            | ChunkNext::Fail(_) => {}
+            _ => {}
         }
         next
     }

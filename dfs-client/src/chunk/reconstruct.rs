@@ -6,8 +6,8 @@ use bytes::Bytes;
 use dfs_proto::chunk::Range;
 use dfs_proto::coding::{self, FragmentPlace, Shape, StripePlace, matches_entries, table_from_bytes};
 use dfs_proto::units::BLOCK_SIZE;
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 
 use crate::chunk::ChunkOps;
 use crate::chunk::coded::{Attempt, Miss, Part};
@@ -39,15 +39,9 @@ impl<N: Net> ChunkOps<N> {
                 others.by_ref().take(needed.saturating_sub(pieces.len() + awaited.len()))
             {
                 awaited.push(fragment);
-                running.push(async move {
-                    let fetched = self.fetch_piece(
-                        stripe.shape,
-                        (number, fragment),
-                        Part { range: blocks, ..part },
-                        until,
-                    );
-                    (number, fragment.member.server, fetched.await)
-                });
+                let lost = Part { range: blocks, ..part };
+                let fetched = self.fetch_piece(stripe.shape, (number, fragment), lost, until);
+                running.push(fetched.map(move |fetched| (number, fragment.member.server, fetched)));
             }
             let oldest = awaited.first().copied().filter(|_| others.len() > 0);
             let overdue = async {

@@ -7,13 +7,13 @@ use dfs_proto::chunk::{Sync, SyncChunk, Synced};
 use dfs_proto::conn::Timeouts;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, OpenChunks, Suspicion};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, OpenChunks};
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use tokio::task::JoinSet;
 
 use crate::chunk::ChunkOps;
-use crate::chunk::write::Full;
+use crate::chunk::write::{Full, suspicion};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
@@ -167,21 +167,16 @@ impl<N: Net> ChunkOps<N> {
         group: Vec<(Unsynced, Arc<ChunkPlace>)>,
         until: Until,
     ) -> Vec<Outcome> {
-        let chunks = group
-            .iter()
-            .map(|(unsynced, place)| SyncChunk {
-                capability: place.capability_for(server),
-                since: unsynced.since,
-            })
-            .collect();
+        let to_sync = |(unsynced, place): &(Unsynced, Arc<ChunkPlace>)| SyncChunk {
+            capability: place.capability_for(server),
+            since: unsynced.since,
+        };
+        let chunks = group.iter().map(to_sync).collect();
         let places: Vec<_> = group.iter().map(|(_, place)| Arc::clone(place)).collect();
         let reply = match Outgoing::request(&Sync { chunks }) {
             Ok(out) => {
-                let call = self.rpc.call_server(
-                    server,
-                    out,
-                    Timeouts::fixed(self.env.config.chunk_deadline * SYNC_TIMEOUT_FACTOR),
-                );
+                let timeouts = Timeouts::fixed(self.env.config.chunk_deadline * SYNC_TIMEOUT_FACTOR);
+                let call = self.rpc.call_server(server, out, timeouts);
                 match self.unless_moved(inode, &places, call, until).await {
                     Some(reply) => reply,
                     None => return group.into_iter().map(|(u, place)| (u, place, None)).collect(),
@@ -232,22 +227,12 @@ impl<N: Net> ChunkOps<N> {
         let (next, failed) =
             full.entry(cap.chunk).or_default().after_refusal(after_chunk(error), place, server.server);
         match next {
-            ChunkNext::Again => Ok(Some(None)),
-            ChunkNext::Fail(error) => Err(error),
-            ChunkNext::OldEpoch => {
-                inode.invalidate_place(place);
-                Ok(Some(None))
-            }
-            ChunkNext::Suspect { dead } => {
-                let suspicion = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-                self.rpc.report(*server, cap.chunk, suspicion);
-                inode.invalidate_place(place);
-                Ok(Some(Some(failed)))
-            }
-            ChunkNext::Elsewhere | ChunkNext::Primary | ChunkNext::Corrupt | ChunkNext::NewPlace => {
-                inode.invalidate_place(place);
-                Ok(Some(Some(failed)))
-            }
+            ChunkNext::Again => return Ok(Some(None)),
+            ChunkNext::Fail(error) => return Err(error),
+            ChunkNext::Suspect { dead } => self.rpc.report(*server, cap.chunk, suspicion(dead)),
+            _ => {}
         }
+        inode.invalidate_place(place);
+        Ok(Some((next != ChunkNext::OldEpoch).then_some(failed)))
     }
 }

@@ -35,7 +35,7 @@ const FULL_TRIES: u32 = 4;
 const RECLAIM_TRIES: u32 = 40;
 
 /// A write of data or zeros to one chunk.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Put {
     pub(crate) index: ChunkIndex,
     pub(crate) ranges: Vec<Range>,
@@ -51,11 +51,6 @@ pub(crate) struct Put {
 }
 
 impl Put {
-    /// Creates a write of one range.
-    pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
-        Put::of_ranges(index, [(range, bytes)])
-    }
-
     /// Creates a write of several ranges, which are in order.
     pub(crate) fn of_ranges(index: ChunkIndex, all: impl IntoIterator<Item = (Range, Bytes)>) -> Put {
         let ((ranges, parts), mut crcs): ((Vec<Range>, Vec<Bytes>), _) =
@@ -63,7 +58,7 @@ impl Put {
         for (range, part) in ranges.iter().zip(parts.chunks(1)) {
             part_crcs(range.offset, part, &mut crcs);
         }
-        Put { index, ranges, crcs, parts, zeros_in: None, epoch: None, is_buffered: false }
+        Put { index, ranges, crcs, parts, ..Put::default() }
     }
 }
 
@@ -192,18 +187,6 @@ impl Drop for Taken<'_> {
 }
 
 impl<N: Net> ChunkOps<N> {
-    /// Writes like [`ChunkOps::put_as`]. With `since`, also requests a sync of the writes that were acknowledged from that
-    /// version on. The servers may decline the sync.
-    pub(crate) async fn put_and_sync(
-        &self,
-        inode: &Arc<Inode>,
-        put: &Put,
-        since: Option<ChunkVersion>,
-        until: Until,
-    ) -> Result<Written, Refused> {
-        self.write(inode, put, since, &mut None, until).await
-    }
-
     /// Takes an id for the next operation on the slot of `place`.
     pub(crate) async fn take_op<'a>(
         &self,
@@ -213,14 +196,8 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Taken<'a>, Refused> {
         let (index, chunk) = (place.index, place.chunk());
         let op = until.bound(inode.take_op(index, self.session.op_floor())).await?;
-        Ok(Taken {
-            inode,
-            index,
-            chunk,
-            op: op.ok_or(Refused::SessionLost)?,
-            sent: false,
-            first_in_doubt: None,
-        })
+        let op = op.ok_or(Refused::SessionLost)?;
+        Ok(Taken { inode, index, chunk, op, sent: false, first_in_doubt: None })
     }
 
     /// Writes to all members, under the id in `taken` if the operation was tried before. Returns the location that acknowledged the
@@ -235,7 +212,9 @@ impl<N: Net> ChunkOps<N> {
         Ok(self.write(inode, put, None, taken, until).await?.place)
     }
 
-    async fn write<'a>(
+    /// Writes like [`ChunkOps::put_as`]. With `since`, also requests a sync of the writes that were acknowledged from that
+    /// version on. The servers may decline the sync.
+    pub(crate) async fn write<'a>(
         &self,
         inode: &'a Arc<Inode>,
         put: &Put,
@@ -347,11 +326,15 @@ impl<N: Net> ChunkOps<N> {
         if let ChunkNext::Suspect { dead } = next
             && let Some(primary) = place.members.first()
         {
-            let suspicion = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-            self.rpc.report(*primary, place.chunk(), suspicion);
+            self.rpc.report(*primary, place.chunk(), suspicion(dead));
         }
         next
     }
+}
+
+/// Returns what to report about a primary that has not replied. `dead` says that its process is known to have exited.
+pub(super) fn suspicion(dead: bool) -> Suspicion {
+    if dead { Suspicion::RefusedUnix } else { Suspicion::Silent }
 }
 
 /// Returns the location with the size epoch in which the write took effect. If an earlier attempt was applied and then

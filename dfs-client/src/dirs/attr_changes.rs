@@ -5,6 +5,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, Change, FileKind, Name, SetTime, XattrSummary};
 use dfs_proto::permission::SETGID;
 
+use super::tables::Node;
 use super::{Dirs, State};
 use crate::config::{Caller, SetAttrs};
 use crate::net::Net;
@@ -64,9 +65,7 @@ impl State {
 
 impl<N: Net> Dirs<N> {
     fn subject(&self, state: &mut State, ino: Ino) -> Option<Subject> {
-        let Some((dir, attr)) =
-            state.exclusive(ino).filter(|node| node.is_current).map(|node| (node.dir, node.attr))
-        else {
+        let Some(&Node { dir, attr, .. }) = state.exclusive(ino).filter(|node| node.is_current) else {
             return self.changeable(state, ino).map(|(attr, xattrs)| Subject { dir: ino, attr, xattrs });
         };
         self.granted(state, dir)?;
@@ -81,9 +80,8 @@ impl<N: Net> Dirs<N> {
         let time = |time| if let SetTime::At(at) = time { at } else { stamp.at };
         let (SetAttrs { mode, uid, gid, .. }, atime, mtime) =
             (*set, set.atime.map(time), set.mtime.map(time));
-        let fits = state
-            .terms(dir)?
-            .may_give_to(uid.filter(|uid| *uid != old.uid), gid.filter(|gid| *gid != old.gid));
+        let (new_uid, new_gid) = (uid.filter(|uid| *uid != old.uid), gid.filter(|gid| *gid != old.gid));
+        let fits = state.terms(dir)?.may_give_to(new_uid, new_gid);
         (fits && surely_sets(&subject, set, stamp.by, self.env.is_kernel_checked())).then_some(())?;
         let attr = Attr {
             mode: mode.unwrap_or(old.mode),
@@ -99,13 +97,8 @@ impl<N: Net> Dirs<N> {
             acl.set_mode(mode);
             xattrs.access = Some(acl.to_value().into());
         }
-        self.enqueue(
-            state,
-            Change::Setattr { ino, mode, uid, gid, atime, mtime },
-            stamp,
-            vec![dir],
-            vec![ino],
-        );
+        let change = Change::Setattr { ino, mode, uid, gid, atime, mtime };
+        self.enqueue(state, change, stamp, vec![dir], vec![ino]);
         Some(state.store(dir, attr, &xattrs))
     }
 
@@ -123,16 +116,14 @@ impl<N: Net> Dirs<N> {
         let (user, acl) = (user_of(stamp.by), value.map(Acl::read).transpose().ok()?);
         // Root may lack the capability that keeps the bit.
         let keeps_setgid = old.mode & SETGID == 0 || user.gid == old.gid;
+        let fits_kind = if is_default {
+            old.kind == FileKind::Dir
+        } else {
+            old.kind != FileKind::Symlink && keeps_setgid
+        };
         // Other attributes count against the same limit on an inode's attributes.
-        let is_allowed = state.terms(dir)?.has_space()
-            && user.owns((&old).into())
-            && !xattrs.has_others
-            && if is_default {
-                old.kind == FileKind::Dir
-            } else {
-                old.kind != FileKind::Symlink && keeps_setgid
-            };
-        is_allowed.then_some(())?;
+        let has_space = state.terms(dir)?.has_space() && !xattrs.has_others;
+        (has_space && user.owns((&old).into()) && fits_kind).then_some(())?;
         let (mut attr, mut new) = (Attr { ctime: stamp.at, ..old }, XattrSummary::clone(&xattrs));
         if is_default {
             new.default = acl.as_ref().map(|acl| acl.to_value().into());

@@ -140,10 +140,7 @@ impl<N: Net> Dirs<N> {
 
     pub(super) fn stamp(&self, state: &mut State, caller: Caller) -> Option<Stamp> {
         let now = self.env.now();
-        let at = state
-            .wall
-            .stamp(now)
-            .filter(|_| state.queue.admits(now) && !state.queue.has_unreported_loss())?;
+        let at = state.wall.stamp(now).filter(|_| state.queue.admits(now) && !state.queue.fails_change)?;
         Some(Stamp { at, by: self.env.mapped(caller) })
     }
 
@@ -187,13 +184,8 @@ impl<N: Net> Dirs<N> {
     /// Returns the directory whose grant a change of this inode needs, and whether that is its parent.
     pub(crate) fn dir_of(&self, ino: Ino) -> Option<(Ino, bool)> {
         let state = self.lock()?;
-        let parent = state
-            .tables
-            .nodes
-            .get(&ino)
-            .filter(|node| node.attr.kind != FileKind::Dir)
-            .map(|node| (node.dir, true));
-        parent.or(state.tables.dirs.contains_key(&ino).then_some((ino, false)))
+        let node = state.tables.nodes.get(&ino).filter(|node| node.attr.kind != FileKind::Dir);
+        node.map(|node| (node.dir, true)).or(state.tables.dirs.contains_key(&ino).then_some((ino, false)))
     }
 
     /// Returns the purpose of the staged inode with which the entry could be created now.
@@ -206,12 +198,12 @@ impl<N: Net> Dirs<N> {
         let by = self.env.mapped(new.caller);
         let (dir, xattrs) = self.writable(state, new.parent, by)?;
         let terms = state.terms(new.parent).filter(|terms| terms.has_space())?;
+        let is_valid =
+            |target: &[u8]| (1..=QUEUED_TARGET_MAX).contains(&target.len()) && !target.contains(&0);
         let is_allowed = state.slot(new.parent, &Name::from(new.name))? == Slot::Absent
             && new.mode.unmasked() & !0o777 == 0
             && (new.kind != FileKind::Dir || terms.depth_left > 0)
-            && new
-                .target
-                .is_none_or(|target| (1..=QUEUED_TARGET_MAX).contains(&target.len()) && !target.contains(&0));
+            && new.target.is_none_or(is_valid);
         let purpose = Purpose {
             class: terms.class,
             quotas: terms.quotas.class,
@@ -236,11 +228,8 @@ impl<N: Net> Dirs<N> {
             (Name::from(new.name), new.target.map(Name::from), kind == FileKind::Dir);
         let Inherited { gid, mode, access, default } =
             Protection::from(&dir).pass_on(of_dir.default_acl(), by.gid, kind, new.mode);
-        let acls = XattrSummary {
-            access: access.map(Name::from),
-            default: default.map(Name::from),
-            ..Default::default()
-        };
+        let (access, default) = (access.map(Name::from), default.map(Name::from));
+        let acls = XattrSummary { access, default, ..Default::default() };
         let xattrs = (acls.acl_bytes() > 0).then(|| state.tables.share(&acls));
         let mut attr = Attr {
             mode,
@@ -262,27 +251,20 @@ impl<N: Net> Dirs<N> {
         if is_dir {
             // All directories have the same size.
             attr = Attr { nlink: 2, size: dir.size, blocks: dir.blocks, ..attr };
-            state.tables.dirs.insert(
-                ino,
-                Table { is_complete: true, parent, attr: Some(attr), xattrs, ..Table::default() },
-            );
-            let terms = GrantTerms {
-                depth_left: terms.depth_left - 1,
-                is_removable: true,
-                note: note.clone(),
-                ..terms
-            };
+            let table = Table { is_complete: true, parent, attr: Some(attr), xattrs, ..Table::default() };
+            state.tables.dirs.insert(ino, table);
+            let depth_left = terms.depth_left - 1;
+            let terms = GrantTerms { depth_left, is_removable: true, note: note.clone(), ..terms };
             self.hold(state, ino, Held { terms, since, used: self.env.now(), has_led: false, listed: None });
             self.lease(state, ino);
         } else {
-            let has_stable_data = kind == FileKind::File;
             let node = Node {
                 dir: parent,
                 attr,
                 xattrs,
                 is_current: true,
                 content: None,
-                has_stable_data,
+                has_stable_data: kind == FileKind::File,
                 exclusive_at: since,
                 first: None,
                 in_kernel: None,
@@ -365,8 +347,7 @@ impl<N: Net> Dirs<N> {
     pub(crate) fn commit(&self, commit: QueuedSize) -> Option<(Ticket, Ticket)> {
         let QueuedSize { ino, epoch, size, sets_mtime, awaits_data, pending } = commit;
         let state = &mut *self.lock()?;
-        let (dir, old) =
-            state.exclusive(ino).filter(|node| node.is_current).map(|node| (node.dir, node.attr))?;
+        let &Node { dir, attr: old, .. } = state.exclusive(ino).filter(|node| node.is_current)?;
         self.granted(state, dir)?;
         let stamp = self.stamp(state, Caller::default())?;
         // The master decides how a write treats an mtime in the future.

@@ -57,6 +57,11 @@ pub(crate) enum Target<'a> {
     Inode(Ino),
 }
 
+/// Builds the change that returns a directory's grant.
+pub(super) fn return_of(dir: Ino) -> QueuedChange {
+    QueuedChange { change: Change::Return { dir }, at: Timespec::default(), creds: Creds::default() }
+}
+
 /// Returns the cookie from which a listing continues.
 fn rest_of(view: &DirView) -> Option<u64> {
     view.children.last().filter(|_| !view.end).map(|child| child.entry.cookie)
@@ -189,12 +194,9 @@ impl<N: Net> Dirs<N> {
     /// Records the reply to the request for [`Dirs::next_page`].
     pub(crate) fn note_page(&self, dir: Ino, view: &DirView) {
         let now = self.env.now();
-        self.state
-            .lock()
-            .grants
-            .held
-            .entry(dir)
-            .and_modify(|held| (held.listed, held.used) = (rest_of(view), now));
+        if let Some(held) = self.state.lock().grants.held.get_mut(&dir) {
+            (held.listed, held.used) = (rest_of(view), now);
+        }
     }
 
     /// Waits for the end of a request for the directory's grant.
@@ -217,11 +219,8 @@ impl<N: Net> Dirs<N> {
         match result {
             Ok(Some((DirGranted { terms, view }, ..))) if !is_returned => {
                 let since = state.grants.held.get(&dir).map_or(fetch.since, |held| held.since);
-                self.hold(
-                    &mut state,
-                    dir,
-                    Held { terms, since, used: now, has_led: false, listed: rest_of(&view) },
-                );
+                let held = Held { terms, since, used: now, has_led: false, listed: rest_of(&view) };
+                self.hold(&mut state, dir, held);
             }
             Ok(None) if !state.grants.held.contains_key(&dir) => {}
             Ok(_) | Err(_) => self.return_grant(&mut state, dir),
@@ -248,21 +247,9 @@ impl<N: Net> Dirs<N> {
     /// Queues the return of a grant, whether or not it is known to be held.
     pub(super) fn return_grant(&self, state: &mut State, dir: Ino) {
         state.grants.end(dir);
-        let change =
-            QueuedChange { change: Change::Return { dir }, at: Timespec::default(), creds: Creds::default() };
-        let (queued, verdict) = (self.env.now(), Some(Verdict::Written));
-        self.push(
-            state,
-            Entry {
-                change,
-                dirs: vec![dir],
-                inos: Vec::new(),
-                is_visible: false,
-                queued,
-                actor: Actor::default(),
-                verdict,
-            },
-        );
+        let (change, dirs, inos) = (return_of(dir), vec![dir], Vec::new());
+        let (queued, actor, verdict) = (self.env.now(), Actor::default(), Some(Verdict::Written));
+        self.push(state, Entry { change, dirs, inos, is_visible: false, queued, actor, verdict });
     }
 
     /// Returns a grant whose quota class is no longer the master's, as after a failover. The next one has the current class.

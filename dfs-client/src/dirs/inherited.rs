@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use dfs_proto::actor::Actor;
 use dfs_proto::ids::{Ino, LogIndex, RequestId, Term};
-use dfs_proto::meta::{Change, Creds, QueuedChange};
+use dfs_proto::meta::{Change, QueuedChange};
 use dfs_proto::relay;
-use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
+use super::grants::return_of;
 use super::queue::Queue;
 use super::{Batch, Dirs, Entry, Ticket, Verdict};
 use crate::config::Queueing;
@@ -28,15 +28,6 @@ struct SavedEntry {
     inos: Vec<Ino>,
     is_visible: bool,
     verdict: Option<Verdict>,
-}
-
-impl SavedEntry {
-    /// Stands for a change that the saved state lacks, and whose loss must be reported.
-    fn missing() -> SavedEntry {
-        let change = Change::Return { dir: Ino::ROOT };
-        let change = QueuedChange { change, at: Timespec::default(), creds: Creds::default() };
-        SavedEntry { change, inos: Vec::new(), is_visible: true, verdict: Some(Verdict::Failed) }
-    }
 }
 
 impl<N: Net> Dirs<N> {
@@ -86,9 +77,15 @@ impl<N: Net> Dirs<N> {
         let queue = &mut self.state.lock().queue;
         queue.resolved = Ticket(saved.resolved);
         for number in saved.resolved + 1..=saved.last {
+            // The loss of a change that the saved state lacks must be reported.
+            let missing = || SavedEntry {
+                change: return_of(Ino::ROOT),
+                inos: Vec::new(),
+                is_visible: true,
+                verdict: Some(Verdict::Failed),
+            };
             let decoded = encoded.get(&number).and_then(|bytes| relay::decode(bytes));
-            let SavedEntry { change, inos, is_visible, verdict } =
-                decoded.unwrap_or_else(SavedEntry::missing);
+            let SavedEntry { change, inos, is_visible, verdict } = decoded.unwrap_or_else(missing);
             // As for directories, the next fsync of each inode reports a loss.
             let (dirs, inos, queued, actor) = (inos, Vec::new(), self.env.now(), Actor::default());
             queue.push(Entry { change, dirs, inos, is_visible, queued, actor, verdict });

@@ -74,7 +74,7 @@ impl<N: Net> Dirs<N> {
         until: Until,
     ) -> Result<Fence<N>> {
         let mut fence = Fence(None);
-        if self.mode.get().is_none() {
+        if !self.may_lease() {
             return Ok(fence);
         }
         if op == Op::SetLock {
@@ -116,7 +116,7 @@ impl<N: Net> Dirs<N> {
 
     /// Refuses to send a batch of changes that has become void.
     pub(crate) fn check_sendable(&self, op: Op) -> Result<()> {
-        if op == Op::ApplyChanges && self.is_batch_void() { Err(Error::Io) } else { Ok(()) }
+        if op == Op::ApplyChanges && self.state.lock().queue.is_void { Err(Error::Io) } else { Ok(()) }
     }
 
     /// Waits for the queued changes of an inode, or in a directory.

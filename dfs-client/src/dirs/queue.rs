@@ -86,7 +86,7 @@ pub(super) struct Queue {
     /// The saved state has no room for more changes.
     pub(super) is_store_full: bool,
     /// The changes in flight must not be sent again.
-    is_void: bool,
+    pub(super) is_void: bool,
     /// The end of the last batch. Gathering starts no earlier, or the batch for which the next close waits would find another one
     /// in flight.
     idle_since: Micros,
@@ -95,7 +95,7 @@ pub(super) struct Queue {
     last_changes: BTreeMap<Ino, Ticket>,
     losses: VecDeque<RangeInclusive<Ticket>>,
     /// A loss has not been reported to a change yet.
-    fails_change: bool,
+    pub(super) fails_change: bool,
     /// The changes that have failed in order to report a loss.
     failed_changes: u64,
     /// A loss has not been reported to a directory's fsync or to the shutdown yet.
@@ -139,10 +139,6 @@ impl Queue {
     fn has_share(&self, uid: Option<u32>, now: Micros) -> bool {
         let mut own = self.entries.iter().filter(|entry| entry.actor.uid == uid);
         !self.is_shared(now) || own.nth(SHARED_MAX - 1).is_none()
-    }
-
-    pub(super) fn has_unreported_loss(&self) -> bool {
-        self.fails_change
     }
 
     pub(super) fn has_inherited(&self) -> bool {
@@ -360,11 +356,6 @@ impl<N: Net> Dirs<N> {
         self.wake.notify_one();
     }
 
-    /// Returns whether the batch in flight must not be sent again.
-    pub(super) fn is_batch_void(&self) -> bool {
-        self.state.lock().queue.is_void
-    }
-
     /// Loses all queued changes, because they may depend on some that the master has lost.
     pub(crate) fn fail_queued(&self) {
         let Some(mut state) = self.lock() else { return };
@@ -398,11 +389,8 @@ impl<N: Net> Dirs<N> {
     /// Takes the next batch, or returns the time until one is due.
     fn take_batch(&self) -> Result<Batch, Option<Duration>> {
         let queue = &mut self.state.lock().queue;
-        let oldest = queue
-            .entries
-            .front()
-            .filter(|oldest| oldest.verdict.is_some() && !queue.has_inherited())
-            .ok_or(None)?;
+        let is_ready = |oldest: &&Entry| oldest.verdict.is_some() && !queue.has_inherited();
+        let oldest = queue.entries.front().filter(is_ready).ok_or(None)?;
         let age =
             Duration::from_micros(self.env.now().0.saturating_sub(oldest.queued.max(queue.idle_since).0));
         if age < GATHER && queue.wanted <= queue.resolved && queue.entries.len() < CHANGES_MAX {

@@ -238,17 +238,11 @@ impl<N: Net> Dirs<N> {
         let unread = |(name, slot): (&Name, &Slot)| {
             let Slot::Present { ino: other, .. } = *slot else { return None };
             *last = name.clone();
-            nodes
-                .get(&other)
-                .filter(is_unread)
-                .filter(|node| other != ino && node.attr.size <= SIBLING_BYTES)
-                .map(|_| other)
+            let node = nodes.get(&other).filter(is_unread)?;
+            (other != ino && node.attr.size <= SIBLING_BYTES).then_some(other)
         };
-        names
-            .range((Bound::Excluded(after), Bound::Unbounded))
-            .filter_map(unread)
-            .take(SIBLINGS_PER_OPEN)
-            .collect()
+        let following = names.range((Bound::Excluded(after), Bound::Unbounded));
+        following.filter_map(unread).take(SIBLINGS_PER_OPEN).collect()
     }
 
     /// Returns the inode that has a name, or `None` if that is unknown. With `is_victim`, it can no longer be opened locally.

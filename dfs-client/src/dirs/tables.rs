@@ -122,11 +122,8 @@ impl Table {
     }
 
     pub(super) fn slot(&self, name: &Name) -> Slot {
-        self.names.get(name).copied().unwrap_or(if self.is_complete {
-            Slot::Absent
-        } else {
-            Slot::Unknown(0)
-        })
+        let unlisted = if self.is_complete { Slot::Absent } else { Slot::Unknown(0) };
+        self.names.get(name).copied().unwrap_or(unlisted)
     }
 }
 
@@ -323,9 +320,9 @@ impl Tables {
         (table.attr, table.xattrs, table.parent) = (Some(view.attr), summary(view.summary), view.parent);
         table.misses += u32::from(name.is_some());
         if table.names.len() < LISTED_MAX || (is_needed && (table.is_complete || self.may_grow(dir))) {
-            view.children
-                .iter()
-                .for_each(|child| self.merge_child(dir, child, summary(child.summary), since));
+            for child in &view.children {
+                self.merge_child(dir, child, summary(child.summary), since);
+            }
             self.advance(view, cookie, since);
         }
         match (name, &view.found) {

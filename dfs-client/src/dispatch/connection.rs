@@ -248,9 +248,8 @@ impl<N: Net> Shared<N> {
         };
         let resumed = async {
             let grants = self.send_earlier_parts(link, &mut request).await?;
-            self.rpc
-                .apply_on(link, &request, self.env.config.master_deadline, move |reply| step(grants, reply))
-                .await
+            let deadline = self.env.config.master_deadline;
+            self.rpc.apply_on(link, &request, deadline, move |reply| step(grants, reply)).await
         };
         match resumed.await {
             // `Access`: the session belongs to the previous credential.

@@ -4,9 +4,10 @@
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{Handle, SessionId};
-use dfs_proto::meta::{ChangesApplied, CloseSession, GrantKind, OpenClaim, ResumeSession, SessionResumed};
+use dfs_proto::meta::{ChangesApplied, CloseSession, ResumeSession, SessionResumed};
 use dfs_proto::status::Status;
 
+use crate::file::claim_without_grant;
 use crate::net::{LinkId, Net, NetError, Peer};
 use crate::shared::Shared;
 
@@ -30,14 +31,7 @@ impl<N: Net> Shared<N> {
         let (net, deadline) = (&self.env.net, self.env.config.master_deadline);
         let (seen_term, seen_index) = self.dirs.inherited_seen();
         // Only a new leader needs these claims.
-        let claim = |(number, ino)| OpenClaim {
-            ino,
-            handle: Handle(number),
-            write: true,
-            write_only: false,
-            follows: false,
-            grant: GrantKind::None,
-        };
+        let claim = |(number, ino)| claim_without_grant(ino, Handle(number), true);
         let resume = ResumeSession {
             session,
             seen_term,
@@ -72,12 +66,8 @@ impl<N: Net> Shared<N> {
                 let out = Outgoing::request(&batch.request()).map_err(|_| NetError::Malformed)?;
                 let words =
                     Words { word0: request.0, word1: request.0, ..self.dirs.batch_sender().to_words() };
-                let call = self
-                    .env
-                    .net
-                    .call(&Peer::Master(link), out.with_words(words), self.env.config.master_deadline)
-                    .await;
-                refused = match call {
+                let (net, deadline) = (&self.env.net, self.env.config.master_deadline);
+                refused = match net.call(&Peer::Master(link), out.with_words(words), deadline).await {
                     Ok(reply) => reply.decode::<ChangesApplied>().map_err(|_| NetError::Malformed)?.refused,
                     Err(NetError::Status(status, _)) if !status.passes() && status != Status::NotLeader => {
                         Some((0, status))

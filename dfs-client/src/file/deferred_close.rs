@@ -65,10 +65,8 @@ impl<N: Net> Files<N> {
     /// Returns the attributes of a linked file, while a grant and a lease guarantee that its data and attributes are
     /// unchanged.
     fn unchanged(&self, state: &State) -> Option<Attr> {
-        let known = state
-            .attrs
-            .cached()
-            .filter(|attr| attr.nlink > 0 && state.may_cache() && state.gate.is_open())?;
+        let is_stable = state.may_cache() && state.gate.is_open();
+        let known = state.attrs.cached().filter(|attr| attr.nlink > 0 && is_stable)?;
         let left = self.cache.trust(known.ino, known.told).min(self.session.cache_left(self.env.now()));
         (!left.is_zero()).then_some(known.attr)
     }

@@ -38,9 +38,10 @@ impl<N: Net> Files<N> {
     /// Restores the saved files in a new client. The session and the unsynced state must have been restored.
     pub(crate) fn restore(&self, inodes: Vec<SavedInode>, handles: Vec<SavedHandle>) -> Vec<FileHandle> {
         let (incarnation, chunk) = (self.session.incarnation(), self.session.facts().chunk_size);
-        let mut live = BTreeMap::new();
+        let (mut live, new_inode) = (BTreeMap::new(), |ino| Arc::new(Inode::new(ino, incarnation, chunk)));
         for saved in inodes {
-            let inode = self.inodes.lock().get_or_create(saved.ino, incarnation, chunk);
+            let inode =
+                Arc::clone(self.inodes.lock().entry(saved.ino).or_insert_with(|| new_inode(saved.ino)));
             let mut state = inode.lock();
             state.restore(&saved);
             self.io.restore_unsynced(saved.ino, &mut state);
@@ -49,7 +50,7 @@ impl<N: Net> Files<N> {
         }
         let restore = |saved: SavedHandle| match (saved.phase, live.get(&saved.ino)) {
             (SavedPhase::Open(id), Some(inode)) => self.restore_open(&saved, id, inode),
-            _ => self.restore_sessionless(&saved, &Arc::new(Inode::new(saved.ino, incarnation, chunk))),
+            _ => self.restore_sessionless(&saved, &new_inode(saved.ino)),
         };
         handles.into_iter().map(restore).collect()
     }
@@ -95,9 +96,9 @@ impl<N: Net> Files<N> {
     ) -> FileHandle {
         let attr = Attr { btime: saved.btime, ..Attr::new(saved.ino, FileKind::File) };
         let pages = if saved.cached { Pages::Fresh } else { Pages::Uncached };
-        let file = FileHandle::restored(inode, state, &attr, (saved.first_id, id, saved.access), pages);
+        let file = FileHandle::build(inode, state, &attr, (saved.first_id, id, saved.access), pages, None);
         if let Some(status) = saved.error {
-            file.open().seen.lock().inherit(Error::from_status(status));
+            file.open().seen.lock().inherited = Some(Error::from_status(status));
         }
         if let Some(uid) = saved.lockers.1 {
             file.0.lock_quota.get_or_init(|| self.locks.quotas.of(uid));

@@ -90,7 +90,7 @@ impl<N: Net> Files<N> {
             let (grant, unused) = (state.grant().id, state.locations_mut().take_unused());
             // Any handle that is still held now sees a dead inode.
             self.env.memory.free(state.evict());
-            inodes.remove(inode.ino);
+            inodes.remove(&inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
             self.io.keep_unsynced(inode.ino, &mut state, self.session.log_seen().1);
             self.session.raise_op_floor(state.ops.clear());

@@ -15,7 +15,7 @@ use crate::deadline::Until;
 use crate::dirs::LeasedFile;
 use crate::error::Result;
 use crate::file::Files;
-use crate::inode::{FileHandle, Inode, Mapped, Phase};
+use crate::inode::{FileHandle, Inode, Leased, Mapped, Pages, Phase};
 use crate::lease::{CachedAttr, LeaseStamp};
 use crate::net::Net;
 
@@ -24,7 +24,7 @@ const READ: Access = Access { read: true, write: false };
 const REGISTER_AFTER_MS: u64 = 2_000;
 
 #[derive(Debug)]
-struct Entry {
+pub(super) struct Entry {
     file: FileHandle,
     dir: Ino,
     since: Micros,
@@ -39,7 +39,7 @@ impl Entry {
 /// The handles that are not registered yet. Locked before the directories.
 #[derive(Debug, Default)]
 pub(super) struct LeasedOpens {
-    handles: BTreeMap<(Ino, Handle), Entry>,
+    pub(super) handles: BTreeMap<(Ino, Handle), Entry>,
     /// The directory of each [`NameChange`].
     changing: Vec<Ino>,
 }
@@ -54,12 +54,6 @@ impl<N: Net> Drop for NameChange<'_, N> {
         if let Some(at) = changing.iter().position(|dir| *dir == self.1) {
             changing.swap_remove(at);
         }
-    }
-}
-
-impl LeasedOpens {
-    pub(super) fn handles(&self) -> impl Iterator<Item = (Ino, Handle)> {
-        self.handles.keys().copied()
     }
 }
 
@@ -93,7 +87,8 @@ impl<N: Net> Files<N> {
             state.locations_mut().cache(ChunkIndex(0), place);
         }
         state.locations_mut().set_content(ChunkIndex(0), content);
-        let file = FileHandle::leased(&inode, &mut state, attr, (id, READ), in_kernel);
+        let lease = Some(Box::new(Leased { attr, in_kernel }));
+        let file = FileHandle::build(&inode, &mut state, &attr, (id, id, READ), Pages::Kept, lease);
         leased.handles.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now() });
         Some((file, attr))
     }
@@ -120,13 +115,8 @@ impl<N: Net> Files<N> {
     }
 
     fn leased_where(&self, selects: impl Fn(&Entry) -> bool) -> Vec<FileHandle> {
-        self.leased
-            .lock()
-            .handles
-            .values()
-            .filter(|entry| selects(entry))
-            .map(|entry| entry.file.clone())
-            .collect()
+        let leased = self.leased.lock();
+        leased.handles.values().filter(|entry| selects(entry)).map(|entry| entry.file.clone()).collect()
     }
 
     /// Handles a callback. Returns the files whose pages the kernel must drop before it is acknowledged.

@@ -12,26 +12,17 @@ use crate::net::Net;
 /// Each handle with whether it is open for writing.
 pub(super) type Loose = BTreeMap<(Ino, Handle), bool>;
 
-impl<N: Net> Files<N> {
-    /// Adds a writable handle.
-    pub(super) fn add_loose(&self, ino: Ino, handle: Handle) {
-        self.loose.lock().insert((ino, handle), true);
-    }
+pub(crate) fn claim_without_grant(ino: Ino, handle: Handle, write: bool) -> OpenClaim {
+    OpenClaim { ino, handle, write, write_only: false, follows: false, grant: GrantKind::None }
+}
 
+impl<N: Net> Files<N> {
     /// Returns the claims for a resume. They keep unregistered opens from being freed until they are registered.
     pub(super) fn loose_claims(&self) -> Vec<OpenClaim> {
         let leased = self.leased.lock();
         let mut loose = self.loose.lock();
-        loose.extend(leased.handles().map(|key| (key, false)));
-        let claim = |(&(ino, handle), &write)| OpenClaim {
-            ino,
-            handle,
-            write,
-            write_only: false,
-            follows: false,
-            grant: GrantKind::None,
-        };
-        loose.iter().map(claim).collect()
+        loose.extend(leased.handles.keys().map(|key| (*key, false)));
+        loose.iter().map(|(&(ino, handle), &write)| claim_without_grant(ino, handle, write)).collect()
     }
 
     pub(super) fn release_loose(&self, ino: Ino, handle: Handle) {

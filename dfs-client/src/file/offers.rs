@@ -24,10 +24,8 @@ impl<N: Net> Files<N> {
             if state.may_cache() || state.is_dead() || state.handles.has_only_appenders() {
                 return;
             }
-            (
-                state.handles.has_writer(),
-                if state.handles.has_appender() { OpenMode::Append } else { OpenMode::Plain },
-            )
+            let mode = if state.handles.has_appender() { OpenMode::Append } else { OpenMode::Plain };
+            (state.handles.has_writer(), mode)
         };
         if !self.offers.lock().insert(ino) {
             return;

@@ -113,11 +113,7 @@ impl<N: Net> Files<N> {
     ) -> Result<(CachedAttr, FileHandle)> {
         let truncate = match mode {
             OpenMode::Truncate => Some(Box::pin(self.order_truncation(ino, access, until)).await?),
-            OpenMode::Plain
-            | OpenMode::Append
-            | OpenMode::Execute
-            | OpenMode::Trashed
-            | OpenMode::Reopen { .. } => None,
+            _ => None,
         };
         let truncates = matches!(truncate, Some(Truncate::Gated(_) | Truncate::Blind));
         loop {
@@ -160,12 +156,13 @@ impl<N: Net> Files<N> {
         }
         // Held until the inode is locked, so that it cannot be evicted in between.
         let mut inodes = self.inodes.lock();
-        let inode = inodes.get_or_create(attr.ino, self.session.incarnation(), chunk);
+        let new_inode = || Arc::new(Inode::new(attr.ino, self.session.incarnation(), chunk));
+        let inode = Arc::clone(inodes.entry(attr.ino).or_insert_with(new_inode));
         let mut state = inode.lock();
         drop(inodes);
         self.io.restore_unsynced(attr.ino, &mut state);
         // A publish that timed out may have named a file that was then discarded.
-        state.writeback.set_discarded(false);
+        state.writeback.is_discarded = false;
         state.was_taken_over |= was_taken_over;
         let was_granted = state.is_granted();
         let truncate_again = truncate.as_ref().is_some_and(|how| match how {

@@ -134,9 +134,7 @@ impl<N: Net> Files<N> {
             self.env.memory.free(inode.lock().lose_dirty());
             inode.changed.notify_waiters();
             // No late write may overwrite the data of the file's next writer.
-            inode
-                .until(|state| (state.is_dead() || state.buffer.batches_in_flight() == 0).then_some(()))
-                .await;
+            inode.until_batches_end().await;
         }
         let (left, unused) = {
             let mut state = inode.lock();

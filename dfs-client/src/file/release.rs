@@ -31,18 +31,16 @@ pub(super) struct Releases {
     published: Mutex<Vec<u64>>,
 }
 
-impl Releases {
-    /// Wakes the sender, so that it notices the shutdown.
-    pub(super) fn stop(&self) {
-        self.wake.notify_one();
-    }
-}
-
 impl<N: Net> Files<N> {
+    /// Wakes the task that sends releases, so that it notices the shutdown.
+    pub(crate) fn stop(&self) {
+        self.releases.wake.notify_one();
+    }
+
     /// Releases a handle. Its unlocks and its flush continue in the background.
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
         // Only now is that close known to be the final one.
-        if handle.open().seen.lock().close_failed() {
+        if handle.open().seen.lock().close_failed {
             self.note_loss_reported(&handle);
         }
         let open = self.unbind(&handle);
@@ -91,7 +89,7 @@ impl<N: Net> Files<N> {
         if state.handles.remove(handle).is_some_and(|access| access.write) {
             self.cache.note_written(inode.ino);
         }
-        state.attrs.set_newly_created(false);
+        state.attrs.newly_created = false;
         let left = state.ops.unreported();
         let last = state.handles.is_empty();
         if state.is_dead() {
@@ -102,17 +100,17 @@ impl<N: Net> Files<N> {
             let number = self.env.number();
             state.handles.mark_idle(number);
             self.idle.lock().insert(number, Arc::clone(inode));
-            if state.handles.is_published() && state.may_buffer() {
+            if state.handles.is_published && state.may_buffer() {
                 self.releases.published.lock().push(number);
             }
         } else {
-            self.env.memory.free(state.evict_ahead(|_, slot| slot.owner() == handle));
+            self.env.memory.free(state.evict_ahead(|_, slot| slot.owner == handle));
         }
         // Another client that needs the file recalls the grant, and that reports the handle. The lock orders this with a recall.
         let may_wait = last && left.is_none() && state.may_buffer() && state.gate.is_open();
         let is_lazy = may_wait
-            && state.handles.is_created()
-            && !state.handles.is_published()
+            && state.handles.is_created
+            && !state.handles.is_published
             && self.release_lazily(inode.ino, handle);
         drop(state);
         if !is_lazy {

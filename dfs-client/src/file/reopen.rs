@@ -50,10 +50,6 @@ impl Suspended {
     fn of(&self, ino: Ino) -> impl Iterator<Item = &FileHandle> {
         self.0.range((ino, Handle(0))..=(ino, Handle(u64::MAX))).map(|(_, file)| file)
     }
-
-    pub(super) fn contains(&self, ino: Ino) -> bool {
-        self.of(ino).next().is_some()
-    }
 }
 
 impl FileHandle {
@@ -69,6 +65,11 @@ impl FileHandle {
 }
 
 impl<N: Net> Files<N> {
+    /// Returns whether a handle of the file waits to be reopened.
+    pub(crate) fn is_suspended(&self, ino: Ino) -> bool {
+        self.suspended.lock().of(ino).next().is_some()
+    }
+
     /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
     ///
     /// Returns whether one of them has lost writes.
@@ -103,7 +104,7 @@ impl<N: Net> Files<N> {
         let Some(error) = state.errors.last() else { return };
         let files: Vec<_> = self.suspended.lock().of(ino).cloned().collect();
         for file in files {
-            file.open().seen.lock().inherit(error);
+            file.open().seen.lock().inherited = Some(error);
         }
     }
 
@@ -234,14 +235,8 @@ impl<N: Net> Files<N> {
     async fn open_again(self: &Arc<Self>, file: &FileHandle) -> Result<(CachedAttr, FileHandle)> {
         let ino = file.ino();
         let caller = self.reopener(ino).await?;
-        self.open_file(
-            ino,
-            file.access(),
-            OpenMode::Reopen { executes: file.executes(), appends: file.appends() },
-            caller,
-            Until::NEVER,
-        )
-        .await
+        let mode = OpenMode::Reopen { executes: file.executes(), appends: file.appends() };
+        self.open_file(ino, file.access(), mode, caller, Until::NEVER).await
     }
 
     /// Waits until chunk servers reject the old session's unanswered writes, which could otherwise overwrite later ones. After an
@@ -269,8 +264,8 @@ impl<N: Net> Files<N> {
         state.handles.bind(new.id, &file.0);
         let seen = old_errors.carry_over(*old.seen.lock());
         *new.seen.lock() = seen;
-        let limit = old.stream.lock().limit();
-        new.stream.lock().set_limit(limit);
+        let limit = old.stream.lock().limit;
+        new.stream.lock().limit = limit;
         (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);
         self.suspended.lock().remove(file);
         true

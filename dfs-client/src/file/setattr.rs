@@ -50,11 +50,11 @@ impl<N: Net> Files<N> {
             files.io.note_applied(ino, reply.index);
             files.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&reply.body)));
             let inodes = files.inodes.lock();
-            let Some(inode) = inodes.get(ino) else {
+            let Some(inode) = inodes.get(&ino) else {
                 size.iter().for_each(|_| files.returns.lock().forget_size(reply.index));
                 return Some(reply.body);
             };
-            let known = known.as_ref().filter(|known| std::ptr::eq(&*known.inode, inode));
+            let known = known.as_ref().filter(|known| Arc::ptr_eq(&known.inode, inode));
             let mut state = inode.lock();
             state.attrs.note_mtime(mtime);
             let is_undisturbed = state.writeback.writes() == known.map_or(0, |known| known.writes);

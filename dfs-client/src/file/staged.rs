@@ -154,7 +154,7 @@ impl<N: Net> Files<N> {
                 let (attr, class) = (opened.attr, opened.quotas.and_then(|hints| hints.class));
                 let opening = Opening { handle: Handle(id), access: READ_WRITE, truncate: None };
                 if !purpose.is_file {
-                    files.add_loose(attr.ino, opening.handle);
+                    files.loose.lock().insert((attr.ino, opening.handle), true);
                 }
                 let file = purpose.is_file.then(|| files.install(&opening, empty.with_body(opened)));
                 (attr, class, opening.handle, file)
@@ -204,7 +204,7 @@ impl<N: Net> Files<N> {
             let mut state = open.inode.lock();
             // The staged inode's chunk is deleted with it, and its grant is not worth keeping.
             state.locations_mut().clear();
-            state.handles.note_published();
+            state.handles.is_published = true;
         }
         self.release(file);
     }
@@ -223,7 +223,7 @@ impl<N: Net> Files<N> {
         state.locations_mut().set_note(note);
         let grant = state.grant().id;
         state.sync.note_alone(grant);
-        state.handles.note_created();
+        state.handles.is_created = true;
         let pages = if state.may_cache() { Pages::Fresh } else { Pages::Uncached };
         let file = FileHandle::new(&open.inode, &mut state, attr, staged.id, access, pages);
         if state.is_dead() {

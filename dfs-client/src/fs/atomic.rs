@@ -87,14 +87,12 @@ impl Filesystem {
     /// # Ok(()) }
     /// ```
     pub async fn create_atomic(&self, path: impl AsRef<Path>, mode: u32) -> Result<File> {
-        let path = path.as_ref();
         let create = move |view: View, path: PathBuf| async move {
             let handle = view.stage(&path, mode).await?;
             Ok(File::staged(view, handle, path))
         };
         // No other call can see the file, so it needs no order among changes.
-        let created = self.view.run(Kind::Query, path, create).await;
-        created.map_err(|cause| cause.at("create", path))
+        self.run(Kind::Query, "create", path.as_ref(), create).await
     }
 
     /// Removes a name like [`Filesystem::remove_file`], but only if it still leads to `file` and that meets

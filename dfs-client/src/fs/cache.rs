@@ -109,10 +109,8 @@ impl View {
             Err(error) => return Err(error),
         };
         if let Some(lease) = lease.filter(|_| value.as_ref().is_none_or(|value| value.len() <= VALUE_MAX)) {
-            self.session
-                .cache
-                .xattrs
-                .insert((ino, Name::from(name)), (value.as_deref().map(Name::from), lease));
+            let cached = value.as_deref().map(Name::from);
+            self.session.cache.xattrs.insert((ino, Name::from(name)), (cached, lease));
         }
         Ok(value)
     }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::conn::{Endpoint, Keyring, port};
+use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::status::Status;
 
 use super::common::{client_setup, explain, lookup_failure};
@@ -119,14 +119,15 @@ impl ConnectOptions {
         };
         let credentials =
             Credentials::of_process().map_err(|error| local("the groups of this process", error))?;
-        let (mut config, net) =
-            client_setup(masters.to_vec(), &process_label(), true, self.keyring(masters)?)
-                .map_err(|error| local("the kernel's boot id", error))?;
+        let keyring = open_keyring_for(self.credential.as_deref(), masters)
+            .map_err(|error| cannot_connect(libc::EACCES, error))?;
+        let (mut config, net) = client_setup(masters.to_vec(), &process_label(), true, keyring)
+            .map_err(|error| local("the kernel's boot id", error))?;
         config.connect_timeout = self.connect_timeout;
         config.patience = self.timeout.map_or(Patience::Hard, Patience::Soft);
         config.memory_bytes = self.cache_size.unwrap_or(config.memory_bytes);
         let groups = Arc::new(GroupTable::default());
-        let user = Arc::new(groups.register(credentials));
+        let user = Arc::new(groups.register(credentials, None));
         let client =
             Client::connect(config, net, groups.clone()).await.map_err(|error| no_master(masters, &error))?;
         client.lease_directories(Queueing::Off);
@@ -146,11 +147,6 @@ impl ConnectOptions {
         };
         Ok(Filesystem::new(view))
     }
-
-    fn keyring(&self, masters: &[String]) -> Result<Keyring> {
-        open_keyring_for(self.credential.as_deref(), masters)
-            .map_err(|error| cannot_connect(libc::EACCES, error))
-    }
 }
 
 fn split_masters(address: &str) -> Result<Vec<String>> {
@@ -166,13 +162,12 @@ fn cannot_connect(errno: i32, reason: impl std::fmt::Display) -> Error {
 }
 
 fn no_master(masters: &[String], error: &ConnectError) -> Error {
-    let errno = match error {
-        ConnectError::NoMaster(error) if error.is_denial() => libc::EACCES,
-        ConnectError::NoMaster(NetError::Status(Status::NotLeader, _)) => libc::ETIMEDOUT,
-        ConnectError::NoMaster(NetError::Status(..) | NetError::Malformed) => libc::ECONNREFUSED,
-        ConnectError::NoMaster(NetError::Deadline | NetError::Closed | NetError::Unreachable { .. }) => {
-            libc::ETIMEDOUT
-        }
+    let ConnectError::NoMaster(cause) = error;
+    let errno = match cause {
+        _ if cause.is_denial() => libc::EACCES,
+        NetError::Status(Status::NotLeader, _) => libc::ETIMEDOUT,
+        NetError::Status(..) | NetError::Malformed => libc::ECONNREFUSED,
+        NetError::Deadline | NetError::Closed | NetError::Unreachable { .. } => libc::ETIMEDOUT,
     };
     Error::without_path(errno, explain(masters, "connection", error))
 }

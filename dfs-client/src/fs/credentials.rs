@@ -73,15 +73,7 @@ struct Table {
 }
 
 impl GroupTable {
-    pub(super) fn register(self: &Arc<Self>, credentials: Credentials) -> User {
-        self.register_deleting(credentials, None)
-    }
-
-    pub(super) fn register_deleting(
-        self: &Arc<Self>,
-        credentials: Credentials,
-        deletion: Option<Remover>,
-    ) -> User {
+    pub(super) fn register(self: &Arc<Self>, credentials: Credentials, deletion: Option<Remover>) -> User {
         let mut table = self.0.lock();
         // Numbers are reused as late as possible: the client hands a prefetched file to any caller with the same one.
         let mut number = table.last.wrapping_add(1);
@@ -96,17 +88,11 @@ impl GroupTable {
 
 /// The caches of the path API check their leases at each use, so nothing needs to be invalidated.
 impl Upcalls for GroupTable {
-    fn invalidate(&self, _ino: Ino, done: Ack) {
-        done.ack();
-    }
+    fn invalidate(&self, _ino: Ino, _done: Ack) {}
 
-    fn changed(&self, _changed: Changed, done: Ack) {
-        done.ack();
-    }
+    fn changed(&self, _changed: Changed, _done: Ack) {}
 
-    fn forget_all(&self, done: Ack) {
-        done.ack();
-    }
+    fn forget_all(&self, _done: Ack) {}
 
     fn groups(&self, pid: u32) -> Option<Vec<u32>> {
         self.0.lock().users.get(&pid).map(|(groups, _)| groups.clone())
@@ -144,9 +130,9 @@ mod tests {
     #[test]
     fn numbers_skip_live_users_and_entries_end_with_them() {
         let table = Arc::new(GroupTable::default());
-        let first = table.register(Credentials::new(1, 1).groups([7]));
+        let first = table.register(Credentials::new(1, 1).groups([7]), None);
         table.0.lock().last = 0;
-        let second = table.register(Credentials::new(1, 1).groups([8]));
+        let second = table.register(Credentials::new(1, 1).groups([8]), None);
         assert_eq!(table.groups(first.caller().pid), Some(vec![7]));
         assert_eq!(table.groups(second.caller().pid), Some(vec![8]));
         drop((first, second));

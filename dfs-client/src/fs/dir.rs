@@ -104,16 +104,10 @@ impl DirEntry {
 }
 
 /// Options for creating directories, with the meanings of [`std::fs::DirBuilder`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct DirBuilder {
     recursive: bool,
-    mode: u32,
-}
-
-impl Default for DirBuilder {
-    fn default() -> DirBuilder {
-        DirBuilder { recursive: false, mode: 0o777 }
-    }
+    mode: Option<u32>,
 }
 
 impl DirBuilder {
@@ -131,13 +125,13 @@ impl DirBuilder {
 
     /// Sets the mode of new directories, before the umask or a default ACL applies. The default is `0o777`.
     pub fn mode(&mut self, mode: u32) -> &mut DirBuilder {
-        self.mode = mode;
+        self.mode = Some(mode);
         self
     }
 
     /// Creates the directory.
     pub async fn create(&self, fs: &Filesystem, path: impl AsRef<Path>) -> Result<()> {
-        let (path, &DirBuilder { recursive, mode }) = (path.as_ref(), self);
+        let (recursive, mode) = (self.recursive, self.mode.unwrap_or(0o777));
         let create = move |view: View, path: PathBuf| async move {
             if recursive {
                 View { trail: Some(Arc::default()), ..view }.create_dir_all(&path, mode).await
@@ -145,7 +139,7 @@ impl DirBuilder {
                 view.create_dir(&path, mode).await
             }
         };
-        fs.view.run(Kind::Change, path, create).await.map_err(|cause| cause.at("create directory", path))
+        fs.run(Kind::Change, "create directory", path.as_ref(), create).await
     }
 }
 
@@ -175,14 +169,9 @@ impl View {
     }
 
     async fn ensure_dir(&self, path: &Path, mode: u32) -> crate::Result<()> {
-        match self.create_dir(path, mode).await {
-            Err(Error::Exists | Error::NotPermitted | Error::ReadOnly)
-                if self.stat_dir(path).await.is_ok() =>
-            {
-                Ok(())
-            }
-            result => result,
-        }
+        let created = self.create_dir(path, mode).await;
+        let may_exist = matches!(created, Err(Error::Exists | Error::NotPermitted | Error::ReadOnly));
+        if may_exist && self.stat_dir(path).await.is_ok() { Ok(()) } else { created }
     }
 
     pub(super) async fn remove_dir(&self, path: &Path) -> crate::Result<()> {

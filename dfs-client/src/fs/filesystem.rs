@@ -74,7 +74,7 @@ impl Filesystem {
     /// Returns a handle on the same session that acts as another user.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Filesystem {
-        let user = Arc::new(self.view.session.groups.register(credentials));
+        let user = Arc::new(self.view.session.groups.register(credentials, None));
         Filesystem::new(View { user, ..self.view.clone() })
     }
 
@@ -87,10 +87,9 @@ impl Filesystem {
     /// Returns a handle on the same session whose root is the directory `path`, as after chroot(2). Absolute symlinks
     /// resolve from the new root. The handle follows the directory if it is renamed.
     pub async fn with_root(&self, path: impl AsRef<Path>) -> Result<Filesystem> {
-        let root = self.run(Kind::Query, "open directory", path.as_ref(), |view, path| async move {
-            view.stat_dir(&path).await
-        });
-        Ok(Filesystem::new(View { root: root.await?.ino, ..self.view.clone() }))
+        let stat = |view: View, path: PathBuf| async move { view.stat_dir(&path).await };
+        let root = self.run(Kind::Query, "open directory", path.as_ref(), stat).await?.ino;
+        Ok(Filesystem::new(View { root, ..self.view.clone() }))
     }
 
     /// Opens a file for reading. [`OpenOptions`] offers the other modes.
@@ -114,9 +113,8 @@ impl Filesystem {
         let file = self.open(path).await?;
         let no_memory = |_| Cause::Other(libc::ENOMEM, "out of memory").at("read", path);
         let mut contents = Vec::new();
-        contents
-            .try_reserve_exact(usize::try_from(file.size_hint()).unwrap_or(usize::MAX))
-            .map_err(no_memory)?;
+        let expected = usize::try_from(file.size_hint()).unwrap_or(usize::MAX);
+        contents.try_reserve_exact(expected).map_err(no_memory)?;
         loop {
             let piece = file.read_bytes_at(IO_MAX as usize, contents.len() as u64).await?;
             contents.try_reserve(piece.len()).map_err(no_memory)?;
@@ -150,18 +148,14 @@ impl Filesystem {
 
     /// Returns the attributes of a file or directory. Follows symlinks.
     pub async fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        self.run(Kind::Query, "stat", path.as_ref(), |view, path| async move {
-            view.stat(&path).await.map(Metadata)
-        })
-        .await
+        let stat = |view: View, path: PathBuf| async move { view.stat(&path).await.map(Metadata) };
+        self.run(Kind::Query, "stat", path.as_ref(), stat).await
     }
 
     /// Returns the attributes without following a final symlink.
     pub async fn symlink_metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        self.run(Kind::Query, "stat", path.as_ref(), |view, path| async move {
-            view.lstat(&path).await.map(Metadata)
-        })
-        .await
+        let lstat = |view: View, path: PathBuf| async move { view.lstat(&path).await.map(Metadata) };
+        self.run(Kind::Query, "stat", path.as_ref(), lstat).await
     }
 
     /// Returns whether the path exists. Follows symlinks. Errors other than `ENOENT` are returned.
@@ -215,45 +209,36 @@ impl Filesystem {
 
     /// Removes a name of anything but a directory. Open files stay usable.
     pub async fn remove_file(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.run(
-            Kind::Change,
-            "remove",
-            path.as_ref(),
-            |view, path| async move { view.remove_file(&path).await },
-        )
-        .await
+        let remove = |view: View, path: PathBuf| async move { view.remove_file(&path).await };
+        self.run(Kind::Change, "remove", path.as_ref(), remove).await
     }
 
     /// Removes an empty directory.
     pub async fn remove_dir(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.run(Kind::Change, "remove directory", path.as_ref(), |view, path| async move {
-            view.remove_dir(&path).await
-        })
-        .await
+        let remove = |view: View, path: PathBuf| async move { view.remove_dir(&path).await };
+        self.run(Kind::Change, "remove directory", path.as_ref(), remove).await
     }
 
     /// Removes a directory with its contents. Removes symlinks without following them. The trash treats it as one deletion.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.run(Kind::Change, "remove directory", path.as_ref(), |view, path| async move {
-            view.remove_dir_all(&path).await
-        })
-        .await
+        let remove = |view: View, path: PathBuf| async move { view.remove_dir_all(&path).await };
+        self.run(Kind::Change, "remove directory", path.as_ref(), remove).await
     }
 
     /// Renames a file or directory atomically. Replaces `to` if it exists.
     pub async fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
-        let rename = |view: View, from: PathBuf, to: PathBuf| async move {
-            view.rename(&from, &to, RenameMode::Replace).await
-        };
-        self.run_on_two("rename", from.as_ref(), to.as_ref(), rename).await
+        self.rename_as(from.as_ref(), to.as_ref(), RenameMode::Replace).await
     }
 
     /// Renames a file or directory atomically. Fails with `EEXIST` if `to` exists.
     pub async fn rename_noreplace(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
-        let rename = |view: View, from: PathBuf, to: PathBuf| async move {
-            view.rename(&from, &to, RenameMode::NoReplace).await
-        };
-        self.run_on_two("rename", from.as_ref(), to.as_ref(), rename).await
+        self.rename_as(from.as_ref(), to.as_ref(), RenameMode::NoReplace).await
+    }
+
+    async fn rename_as(&self, from: &Path, to: &Path, mode: RenameMode) -> Result<()> {
+        let rename =
+            move |view: View, from: PathBuf, to: PathBuf| async move { view.rename(&from, &to, mode).await };
+        self.run_on_two("rename", from, to, rename).await
     }
 
     /// Gives `original` the additional name `link`. Does not follow a final symlink.
@@ -336,10 +321,8 @@ impl Filesystem {
         operation: impl Fn(View, PathBuf, PathBuf) -> F + Send + 'static,
     ) -> Result<()> {
         let owned = second.to_owned();
-        let result = self
-            .view
-            .run(Kind::Change, first, move |view, first| operation(view, first, owned.clone()))
-            .await;
+        let operation = move |view, first| operation(view, first, owned.clone());
+        let result = self.view.run(Kind::Change, first, operation).await;
         result.map_err(|cause| cause.between(verb, first, second))
     }
 }

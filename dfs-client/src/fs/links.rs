@@ -29,9 +29,8 @@ impl View {
                 Err(error) => error,
             });
         }
-        self.conceal(dir, &name, self.client().link(attr.ino, dir, &name, self.caller()).await)
-            .await
-            .map(drop)
+        let linked = self.client().link(attr.ino, dir, &name, self.caller()).await;
+        self.conceal(dir, &name, linked).await.map(drop)
     }
 
     /// Resolves the name of a new link. A trailing slash is an error, because a link is not a directory.

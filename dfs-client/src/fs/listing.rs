@@ -47,10 +47,8 @@ impl Listing {
                 return client.readdir_with_xattr(handle.ino(), cookie, &name).await;
             }
             let page = client.readdir(&handle, cookie).await?;
-            Ok(XattrListing {
-                entries: page.entries.into_iter().map(|entry| (entry, None)).collect(),
-                end: page.end,
-            })
+            let entries = page.entries.into_iter().map(|entry| (entry, None)).collect();
+            Ok(XattrListing { entries, end: page.end })
         }
     }
 

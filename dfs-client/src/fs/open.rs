@@ -19,7 +19,7 @@ use crate::{Error, FileHandle};
 /// let log = dfs_client::fs::OpenOptions::new().append(true).create(true).open(&fs, "/events.log").await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct OpenOptions {
     read: bool,
     write: bool,
@@ -27,21 +27,7 @@ pub struct OpenOptions {
     truncate: bool,
     create: bool,
     create_new: bool,
-    mode: u32,
-}
-
-impl Default for OpenOptions {
-    fn default() -> OpenOptions {
-        OpenOptions {
-            read: false,
-            write: false,
-            append: false,
-            truncate: false,
-            create: false,
-            create_new: false,
-            mode: 0o666,
-        }
-    }
+    mode: Option<u32>,
 }
 
 impl OpenOptions {
@@ -91,7 +77,7 @@ impl OpenOptions {
 
     /// Sets the mode of a new file, before the umask or a default ACL applies. The default is `0o666`.
     pub fn mode(&mut self, mode: u32) -> &mut OpenOptions {
-        self.mode = mode;
+        self.mode = Some(mode);
         self
     }
 
@@ -153,7 +139,7 @@ impl OpenOptions {
             }
         };
         // Always exclusive: an inode that appeared since the lookup may be a symlink, or have flags to check.
-        let mode = view.new_mode(self.mode);
+        let mode = view.new_mode(self.mode.unwrap_or(0o666));
         match view.client().create(entry.dir, &name, mode, self.access(), true, false, view.caller()).await {
             Ok((_, handle)) => Ok(handle),
             // `View::run` starts over.
@@ -168,17 +154,12 @@ impl OpenOptions {
         }
         let client = view.client();
         let open = client.open(attr.ino, self.access(), self.truncate, view.caller());
-        let handle = if self.access().write {
-            open.await?
-        } else {
-            tokio::join!(biased; open, view.prefetch_xattr(attr)).0?
-        };
-        if self.access().write {
-            let flags = flags_of(client, attr.ino).await;
-            flags
-                .and_then(|flags| check_write(flags, self.append))
-                .inspect_err(|_| client.release(handle.clone()))?;
+        if !self.access().write {
+            return tokio::join!(biased; open, view.prefetch_xattr(attr)).0;
         }
+        let handle = open.await?;
+        let checked = flags_of(client, attr.ino).await.and_then(|flags| check_write(flags, self.append));
+        checked.inspect_err(|_| client.release(handle.clone()))?;
         Ok(handle)
     }
 }

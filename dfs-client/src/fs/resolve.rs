@@ -162,13 +162,8 @@ impl<'a> Walk<'a> {
                 }
                 offset += path[offset..].iter().take_while(|byte| **byte == b'/').count();
                 if self.view.trail.is_some() {
-                    self.marks.push(Mark {
-                        offset,
-                        passed,
-                        depth,
-                        floor: self.floor,
-                        symlinks: self.symlinks,
-                    });
+                    let Walk { floor, symlinks, .. } = *self;
+                    self.marks.push(Mark { offset, passed, depth, floor, symlinks });
                 }
                 (offset, passed, remaining) = (offset + name.len(), passed + 1, pending.len());
             }

@@ -16,6 +16,7 @@ use dfs_proto::meta::Name;
 use dfs_proto::trace;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use scopeguard::{ScopeGuard, guard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinError, JoinHandle};
@@ -101,19 +102,7 @@ impl Session {
         Ok(self.spawn(operation))
     }
 
-    /// Runs an operation to its end, even if the returned future is dropped.
-    ///
-    /// The future is boxed, here and in the other functions that take an operation. Otherwise a caller's future would contain the
-    /// operation's, and the compiler would walk all of the client's futures for each one that must be `Send`.
-    pub(super) fn run<T: Send + 'static>(
-        &self,
-        actor: Actor,
-        operation: impl Future<Output = crate::Result<T>> + Send + 'static,
-    ) -> BoxFuture<'_, Result<T, Cause>> {
-        Box::pin(async move { Ok(joined(self.start(actor, operation)?.await)??) })
-    }
-
-    /// Like [`Session::run`], but starts only after the changes that this user abandoned before the call.
+    /// Like [`View::run_task`](super::view::View::run_task), but starts only after the changes that this user abandoned before the call.
     pub(super) fn run_change<T: Send + 'static>(
         &self,
         uid: u32,
@@ -122,10 +111,10 @@ impl Session {
         Box::pin(async move {
             let earlier = self.abandoned.lock().get(&uid).cloned();
             ended(earlier).await;
-            let mut change =
-                Change { session: self, uid, task: Some(self.start(Actor::user(uid), operation)?) };
-            let result = change.task.as_mut().expect("the task was just set").await;
-            change.task = None;
+            // Dropping this future before the task's end abandons the change.
+            let mut task = guard(self.start(Actor::user(uid), operation)?, |task| self.abandon(uid, task));
+            let result = (&mut *task).await;
+            drop(ScopeGuard::into_inner(task));
             Ok(joined(result)??)
         })
     }
@@ -190,21 +179,6 @@ async fn ended(changes: Option<watch::Receiver<()>>) {
     }
 }
 
-/// A running change. Dropping it before its end abandons it.
-struct Change<'a, T: Send + 'static> {
-    session: &'a Session,
-    uid: u32,
-    task: Option<JoinHandle<T>>,
-}
-
-impl<T: Send + 'static> Drop for Change<'_, T> {
-    fn drop(&mut self) {
-        if let Some(task) = self.task.take() {
-            self.session.abandon(self.uid, task);
-        }
-    }
-}
-
 impl Drop for Session {
     fn drop(&mut self) {
         if self.closed.initialized() {
@@ -212,29 +186,15 @@ impl Drop for Session {
         }
         // The client's own tasks would keep it and its connections alive.
         let (client, limit) = (self.client.clone(), self.shutdown_limit);
-        let mut outcome = Shutdown(None);
-        self.finish(async move { outcome.set(client.shutdown(limit).await) });
-    }
-}
-
-/// The result of a shutdown that has no caller. Dropping it logs a failure, also if the runtime has cancelled the task.
-struct Shutdown(Option<crate::Result<()>>);
-
-impl Shutdown {
-    fn set(&mut self, result: crate::Result<()>) {
-        self.0 = Some(result);
-    }
-}
-
-impl Drop for Shutdown {
-    fn drop(&mut self) {
-        match self.0 {
+        // No caller gets the result, so a failure is logged, also if the runtime has cancelled the task.
+        let mut outcome = guard(None, |outcome: Option<crate::Result<()>>| match outcome {
             Some(Ok(())) => {}
             Some(Err(error)) => log::error!("cannot close the filesystem: {error}"),
             None => log::error!(
                 "the runtime ended before Filesystem::close; the last writes of unclosed files may be lost"
             ),
-        }
+        });
+        self.finish(async move { *outcome = Some(client.shutdown(limit).await) });
     }
 }
 

@@ -43,8 +43,7 @@ impl Filesystem {
         let charge = move |view: View, path: PathBuf| async move {
             view.charge(view.upload.ok_or(Error::Invalid)?, &path, may_replace, more).await
         };
-        let charged = self.view.run(Kind::Query, path.as_ref(), charge).await;
-        charged.map_err(|cause| cause.at("store parts for", path.as_ref()))
+        self.run(Kind::Query, "store parts for", path.as_ref(), charge).await
     }
 }
 

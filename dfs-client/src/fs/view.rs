@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use super::credentials::User;
 use super::error::Cause;
 use super::resolve::Trail;
-use super::session::Session;
+use super::session::{Session, joined};
 use crate::net::tcp::TcpNet;
 use crate::{Caller, Client, Error, Result};
 
@@ -63,7 +63,7 @@ impl View {
     pub(super) fn deleting(&self, source: impl Hash, is_recursive: bool) -> View {
         let source = BuildHasherDefault::<DefaultHasher>::new().hash_one(source) as u32;
         let deletion = Remover::of_request(source, RandomState::new().hash_one(()) as u32, is_recursive);
-        let user = self.session.groups.register_deleting(self.user.credentials.clone(), Some(deletion));
+        let user = self.session.groups.register(self.user.credentials.clone(), Some(deletion));
         View { user: Arc::new(user), ..self.clone() }
     }
 
@@ -95,12 +95,15 @@ impl View {
         Actor::user(self.caller().uid)
     }
 
-    /// Calls [`Session::run`] for this view's user.
+    /// Runs an operation to its end, even if the returned future is dropped.
+    ///
+    /// The future is boxed, here and in the other functions that take an operation. Otherwise a caller's future would contain the
+    /// operation's, and the compiler would walk all of the client's futures for each one that must be `Send`.
     pub(super) fn run_task<T: Send + 'static>(
         &self,
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
     ) -> BoxFuture<'_, Result<T, Cause>> {
-        self.session.run(self.actor(), operation)
+        Box::pin(async move { Ok(joined(self.start_task(operation)?.await)??) })
     }
 
     /// Calls [`Session::start`] for this view's user.

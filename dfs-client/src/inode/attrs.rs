@@ -24,31 +24,19 @@ impl Pending {
         let creds = Creds { uid: self.uid, gid: self.gid, groups: None };
         CommitSet { mode, uid, gid, atime, mtime, creds }
     }
-
-    fn show(&self, attr: &mut Attr) {
-        let time = |set: Option<SetTime>, old: Timespec| match set {
-            Some(SetTime::At(time)) => time,
-            Some(SetTime::Now) | None => old,
-        };
-        attr.mode = self.set.mode.unwrap_or(attr.mode);
-        attr.uid = self.set.uid.unwrap_or(attr.uid);
-        attr.gid = self.set.gid.unwrap_or(attr.gid);
-        attr.atime = time(self.set.atime, attr.atime);
-        attr.mtime = time(self.set.mtime, attr.mtime);
-    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct AttrState {
-    cached: Option<CachedAttr>,
+    pub(super) cached: Option<CachedAttr>,
     /// The log index of the newest size that the master has reported or confirmed.
-    as_of: LogIndex,
+    pub(super) as_of: LogIndex,
     /// The file was written since the master last set its mtime.
-    touched: bool,
+    pub(super) touched: bool,
     /// This client has set the mtime, so the master would keep that after its death.
     has_set_mtime: bool,
-    /// An application created the file through this client and has not closed it.
-    newly_created: bool,
+    /// An application created the file through this client and has not closed it. Only then may changes be deferred.
+    pub(crate) newly_created: bool,
     /// Changes that wait for that close.
     pending: Option<Pending>,
 }
@@ -62,14 +50,6 @@ impl AttrState {
         self.pending
     }
 
-    pub(super) fn is_touched(&self) -> bool {
-        self.touched
-    }
-
-    pub(crate) fn is_newly_created(&self) -> bool {
-        self.newly_created
-    }
-
     /// Returns whether the master has yet to set an mtime or to receive a deferred change.
     pub(crate) fn need_commit(&self) -> bool {
         self.touched || self.pending.is_some()
@@ -79,17 +59,9 @@ impl AttrState {
         self.as_of
     }
 
-    pub(super) fn store(&mut self, attr: CachedAttr, as_of: LogIndex) {
-        (self.cached, self.as_of) = (Some(attr), as_of);
-    }
-
     /// Makes attributes from before the log record at `index` stale.
     pub(super) fn outdate_before(&mut self, index: LogIndex) {
         self.as_of = self.as_of.max(index);
-    }
-
-    pub(super) fn reset_index(&mut self) {
-        self.as_of = LogIndex(0);
     }
 
     pub(crate) fn drop_cached(&mut self) {
@@ -121,11 +93,6 @@ impl AttrState {
         if let Some(pending) = &mut self.pending {
             pending.set.mtime = None;
         }
-    }
-
-    /// Starts or ends the period in which changes may be deferred.
-    pub(crate) fn set_newly_created(&mut self, newly_created: bool) {
-        self.newly_created = newly_created;
     }
 
     /// Merges `set` into the deferred change. Returns false, and changes nothing, if another user made that change.
@@ -160,8 +127,13 @@ impl AttrState {
 
     /// Applies the deferred change to `attr`.
     pub(super) fn overlay(&self, attr: &mut Attr) {
-        if let Some(pending) = &self.pending {
-            pending.show(attr);
-        }
+        let Some(Pending { set, .. }) = &self.pending else { return };
+        let time =
+            |set: Option<SetTime>, old: Timespec| if let Some(SetTime::At(time)) = set { time } else { old };
+        attr.mode = set.mode.unwrap_or(attr.mode);
+        attr.uid = set.uid.unwrap_or(attr.uid);
+        attr.gid = set.gid.unwrap_or(attr.gid);
+        attr.atime = time(set.atime, attr.atime);
+        attr.mtime = time(set.mtime, attr.mtime);
     }
 }

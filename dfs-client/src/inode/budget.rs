@@ -34,7 +34,7 @@ impl Span {
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     /// Set while the file is under a byte quota.
-    pool: Option<Arc<Pool>>,
+    pub(crate) pool: Option<Arc<Pool>>,
     /// Some user or group had a quota when the file was opened.
     owner_quotas: bool,
     /// The sum of all debits.
@@ -48,7 +48,7 @@ pub(crate) struct Budget {
     /// A range that the replicas showed to be without holes, under the current write grant.
     dense: Range<u64>,
     /// The length that the master has charged for fallocate(2), as known under that grant.
-    allocated: u64,
+    pub(crate) allocated: u64,
 }
 
 fn round_up(bytes: u64) -> u64 {
@@ -64,17 +64,8 @@ impl Budget {
         self.pool.is_some()
     }
 
-    pub(crate) fn pool(&self) -> Option<&Arc<Pool>> {
-        self.pool.as_ref()
-    }
-
     pub(crate) fn is_in(&self, pool: &Arc<Pool>) -> bool {
         self.pool.as_ref().is_some_and(|own| Arc::ptr_eq(own, pool))
-    }
-
-    /// Moves the file to another pool. Without one, no byte quota applies.
-    pub(crate) fn join(&mut self, pool: Option<Arc<Pool>>) {
-        self.pool = pool;
     }
 
     /// Records that the file is under a byte quota. The reply to its first request names its pool.
@@ -125,10 +116,6 @@ impl Budget {
 
     pub(super) fn clear_dense(&mut self) {
         (self.dense, self.allocated) = (0..0, 0);
-    }
-
-    pub(crate) fn note_allocated(&mut self, length: u64) {
-        self.allocated = length;
     }
 
     /// Marks the file as sparse if it has holes or has grown beyond `known_size`, its size before these attributes. Growth may have left
@@ -183,7 +170,7 @@ impl State {
     /// Debits a write if the allowance covers it, and returns its cost. [`Budget::end_write`] must follow.
     pub(crate) fn debit(&mut self, span: Span, now: Micros) -> Option<u64> {
         let cost = if self.budget.is_limited() { self.cost(span) } else { 0 };
-        if cost > 0 && !self.budget.pool()?.take(cost, now) {
+        if cost > 0 && !self.budget.pool.as_ref()?.take(cost, now) {
             return None;
         }
         if self.is_flushed() {

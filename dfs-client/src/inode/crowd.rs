@@ -12,7 +12,7 @@ pub(crate) struct Crowd {
     readers: u16,
     reported: Micros,
     /// The stream's handle and file offset.
-    stream: Option<(Handle, u64)>,
+    pub(super) stream: Option<(Handle, u64)>,
     /// When the stream last read.
     followed: Micros,
     /// A task is watching for the stream to become idle.
@@ -62,11 +62,6 @@ impl Crowd {
     /// Returns whether the caller must start the task that watches for the stream to become idle.
     pub(crate) fn begin_watch(&mut self) -> bool {
         !std::mem::replace(&mut self.is_watched, true)
-    }
-
-    /// Stops the prefetch until the next sequential read.
-    pub(super) fn stop(&mut self) {
-        self.stream = None;
     }
 
     /// Clears the stream and the reported number of readers, when the task that watches the stream ends.

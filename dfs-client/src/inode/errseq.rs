@@ -33,25 +33,14 @@ pub(crate) struct Seen {
     /// The count at the last close. That close was of one duplicate of the descriptor, and not necessarily the final
     /// one.
     at_close: u64,
-    close_failed: bool,
+    /// The last close returned an error.
+    pub(crate) close_failed: bool,
     /// The count at the last write.
     at_write: u64,
     /// The count at the last write beyond the end of the file.
     at_gap: u64,
-    /// An unreported error from an earlier session.
-    inherited: Option<Error>,
-}
-
-impl Seen {
-    /// Returns whether the last close returned an error.
-    pub(crate) fn close_failed(&self) -> bool {
-        self.close_failed
-    }
-
-    /// Adds an error that is not in the latch of the handle's inode.
-    pub(crate) fn inherit(&mut self, error: Error) {
-        self.inherited = Some(error);
-    }
+    /// An unreported error from an earlier session, which the handle's inode does not count.
+    pub(crate) inherited: Option<Error>,
 }
 
 impl ErrSeq {

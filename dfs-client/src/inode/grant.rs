@@ -27,14 +27,8 @@ pub(super) struct Granted {
 impl Granted {
     pub(super) fn new(grant: Grant, since: LogIndex, size: u64) -> Granted {
         assert_ne!(grant.kind, GrantKind::None, "the absence of a grant was adopted");
-        Granted {
-            grant,
-            since,
-            size,
-            locations: Locations::default(),
-            ahead: ReadAhead::default(),
-            in_kernel: false,
-        }
+        let (locations, ahead) = (Locations::default(), ReadAhead::default());
+        Granted { grant, since, size, locations, ahead, in_kernel: false }
     }
 }
 

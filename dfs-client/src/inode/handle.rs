@@ -137,29 +137,6 @@ impl FileHandle {
         FileHandle::build(inode, state, attr, (id, id, access), pages, None)
     }
 
-    /// Creates a handle under a directory's lease, for an inode outside the table.
-    pub(crate) fn leased(
-        inode: &Arc<Inode>,
-        state: &mut State,
-        attr: CachedAttr,
-        (id, access): (Handle, Access),
-        in_kernel: Arc<AtomicBool>,
-    ) -> FileHandle {
-        let leased = Some(Box::new(Leased { attr, in_kernel }));
-        FileHandle::build(inode, state, &attr, (id, id, access), Pages::Kept, leased)
-    }
-
-    /// Creates a predecessor's handle. `open` has its first number, its current one and its access mode.
-    pub(crate) fn restored(
-        inode: &Arc<Inode>,
-        state: &mut State,
-        attr: &Attr,
-        open: (Handle, Handle, Access),
-        pages: Pages,
-    ) -> FileHandle {
-        FileHandle::build(inode, state, attr, open, pages, None)
-    }
-
     /// Saves the handle for a successor.
     pub(crate) fn save(&self) -> SavedHandle {
         let (open, phase) = (self.open(), self.binding().phase);
@@ -185,7 +162,9 @@ impl FileHandle {
         }
     }
 
-    fn build(
+    /// Works like [`FileHandle::new`]. A predecessor's handle may have had another `first_id`. One that is `leased` was opened under
+    /// its directory's lease, for an inode outside the table.
+    pub(crate) fn build(
         inode: &Arc<Inode>,
         state: &mut State,
         attr: &Attr,
@@ -240,12 +219,8 @@ impl FileHandle {
 
     /// Moves a handle from [`Phase::Leased`] to [`Phase::Reopening`]. Returns its open if it did.
     pub(crate) fn begin_registration(&self) -> Option<Arc<OpenFile>> {
-        let mut binding = self
-            .0
-            .leased
-            .as_ref()
-            .map(|_| self.binding())
-            .filter(|binding| binding.phase == Phase::Leased)?;
+        self.0.leased.as_ref()?;
+        let mut binding = Some(self.binding()).filter(|binding| binding.phase == Phase::Leased)?;
         binding.phase = Phase::Reopening;
         Some(Arc::clone(&binding.open))
     }
@@ -318,7 +293,7 @@ impl FileHandle {
 
     /// Stops reads through this handle from prefetching at or beyond `end`.
     pub fn limit_read_ahead(&self, end: u64) {
-        self.open().stream.lock().set_limit(Some(end));
+        self.open().stream.lock().limit = Some(end);
     }
 
     /// Returns whether the handle has failed permanently: it lost unflushed writes or a lock when its session ended, or its file

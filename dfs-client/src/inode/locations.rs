@@ -27,16 +27,7 @@ impl Mapped {
             Mapped::Hole => None,
         }
     }
-}
 
-#[derive(Debug, Default)]
-pub(crate) struct Locations {
-    places: BTreeMap<ChunkIndex, Mapped>,
-    /// The slots' content IDs. They outlive the locations' capabilities.
-    contents: BTreeMap<ChunkIndex, ContentId>,
-}
-
-impl Mapped {
     /// Returns the chunk if it was allocated for this client and never written.
     fn unused(&self) -> Option<ChunkId> {
         match self {
@@ -44,6 +35,13 @@ impl Mapped {
             Mapped::Place(_) | Mapped::Hole => None,
         }
     }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Locations {
+    places: BTreeMap<ChunkIndex, Mapped>,
+    /// The slots' content IDs. They outlive the locations' capabilities.
+    contents: BTreeMap<ChunkIndex, ContentId>,
 }
 
 impl Locations {

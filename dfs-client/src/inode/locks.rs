@@ -57,19 +57,6 @@ impl LockState {
         self.held.has_any(owner, range)
     }
 
-    pub(crate) fn would_split(&self, owner: u64, range: Range) -> bool {
-        self.held.would_split(owner, range)
-    }
-
-    pub(crate) fn would_replace(&self, owner: u64, range: Range, kind: LockKind) -> bool {
-        self.held.would_replace(owner, range, kind)
-    }
-
-    /// Splits `range` into the parts that `owner` has locked and the parts that it has not.
-    pub(crate) fn parts(&self, owner: u64, range: Range) -> Vec<(Range, Option<LockKind>)> {
-        self.held.parts(owner, range)
-    }
-
     pub(crate) fn owners_through(&self, handle: Handle) -> impl Iterator<Item = u64> {
         self.by_handle.range((handle, 0)..=(handle, u64::MAX)).map(|(_, owner)| *owner)
     }
@@ -81,13 +68,8 @@ impl LockState {
 
     /// Returns the held locks in the form that a session resume carries.
     pub(crate) fn claims(&self, ino: Ino) -> impl Iterator<Item = LockClaim> {
-        self.held.iter().map(move |held| LockClaim {
-            ino,
-            owner: held.owner,
-            pid: held.pid,
-            range: held.range,
-            kind: held.kind,
-        })
+        let claim = move |&Locked { owner, pid, range, kind }| LockClaim { ino, owner, pid, range, kind };
+        self.held.iter().map(claim)
     }
 
     /// Adopts a predecessor's locks, which the resume claims. [`LockState::attach`] must follow for their handles.

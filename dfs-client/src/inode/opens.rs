@@ -13,9 +13,9 @@ use crate::inode::handle::{Descriptor, FileHandle};
 #[derive(Debug, Default)]
 pub(crate) struct Handles {
     /// The file was published here, and is unlikely to be written again.
-    published: bool,
+    pub(crate) is_published: bool,
     /// The last open created the file.
-    created: bool,
+    pub(crate) is_created: bool,
     /// The handles that the master considers open.
     open: BTreeMap<Handle, Access>,
     /// How many of them are open for writing, and how many are appenders.
@@ -40,22 +40,6 @@ pub(crate) struct Handles {
 }
 
 impl Handles {
-    pub(crate) fn note_published(&mut self) {
-        self.published = true;
-    }
-
-    pub(crate) fn is_published(&self) -> bool {
-        self.published
-    }
-
-    pub(crate) fn note_created(&mut self) {
-        self.created = true;
-    }
-
-    pub(crate) fn is_created(&self) -> bool {
-        self.created
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_empty()
     }
@@ -96,7 +80,7 @@ impl Handles {
         self.writers =
             self.writers + usize::from(access.write) - usize::from(old.is_some_and(|old| old.write));
         self.appenders += usize::from(old.is_none() && handle.appends());
-        self.created = false;
+        self.is_created = false;
         self.idle.take()
     }
 

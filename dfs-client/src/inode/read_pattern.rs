@@ -23,7 +23,7 @@ pub(crate) struct Stream {
     /// The number of writes to the file at the last read.
     writes: u64,
     /// The application reads nothing from here on.
-    limit: Option<u64>,
+    pub(crate) limit: Option<u64>,
 }
 
 /// The read-ahead that a read triggers.
@@ -40,14 +40,6 @@ pub(crate) struct Plan {
 }
 
 impl Stream {
-    pub(crate) fn limit(&self) -> Option<u64> {
-        self.limit
-    }
-
-    pub(crate) fn set_limit(&mut self, limit: Option<u64>) {
-        self.limit = limit;
-    }
-
     /// Ends the run if the file was written since the last read, because each write drops all windows. A database that reads and
     /// updates its pages in order would otherwise fetch megabytes for each.
     pub(crate) fn note_writes(&mut self, writes: u64) {

@@ -3,81 +3,53 @@
 //! Invariant: each window is charged to the memory budget once. The methods that remove windows return the bytes to free.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use dfs_proto::ids::Handle;
 use dfs_proto::units::ChunkSize;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::deadline::wait_until;
 use crate::memory::FarBytes;
 use crate::split::window;
 
 /// One read-ahead window.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    start: u64,
-    len: u64,
+    pub(crate) start: u64,
+    /// The window counts this much against the memory budget.
+    pub(crate) len: u64,
     /// The handle whose stream requested it. Other streams use it but do not evict it.
-    owner: Handle,
+    pub(crate) owner: Handle,
     /// Set if it was prefetched from a later chunk.
     far: Option<FarBytes>,
-    state: Mutex<Fetched>,
+    /// Unset during the fetch, and `None` if that has failed.
+    fetched: OnceLock<Option<Bytes>>,
     done: Notify,
-}
-
-#[derive(Clone, Debug)]
-enum Fetched {
-    Pending,
-    Ready(Bytes),
-    Failed,
 }
 
 impl Slot {
     pub(crate) fn new(start: u64, len: u64, owner: Handle, far: Option<FarBytes>) -> Slot {
-        Slot { start, len, owner, far, state: Mutex::new(Fetched::Pending), done: Notify::new() }
+        Slot { start, len, owner, far, fetched: OnceLock::new(), done: Notify::new() }
     }
 
     pub(crate) fn is_pending(&self) -> bool {
-        matches!(*self.state.lock(), Fetched::Pending)
-    }
-
-    /// Returns the bytes that the window counts against the memory budget.
-    pub(crate) fn charged(&self) -> u64 {
-        self.len
+        self.fetched.get().is_none()
     }
 
     /// Returns at most `len` bytes from `offset`, if the window has arrived.
     pub(crate) fn ready(&self, offset: u64, len: u64) -> Option<Bytes> {
-        match &*self.state.lock() {
-            Fetched::Ready(bytes) => Some(self.clip(bytes, offset, len)),
-            Fetched::Pending | Fetched::Failed => None,
-        }
+        let bytes = self.fetched.get()?.as_ref()?;
+        let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX).min(bytes.len());
+        let to = usize::try_from(len).unwrap_or(usize::MAX).saturating_add(from).min(bytes.len());
+        Some(bytes.slice(from..to))
     }
 
     /// Waits for the window and returns at most `len` bytes from `offset`, or `None` if the fetch failed.
     pub(crate) async fn wait(&self, offset: u64, len: u64) -> Option<Bytes> {
-        loop {
-            let mut done = std::pin::pin!(self.done.notified());
-            done.as_mut().enable();
-            match &*self.state.lock() {
-                Fetched::Ready(bytes) => return Some(self.clip(bytes, offset, len)),
-                Fetched::Failed => return None,
-                Fetched::Pending => {}
-            }
-            done.await;
-        }
-    }
-
-    fn clip(&self, bytes: &Bytes, offset: u64, len: u64) -> Bytes {
-        let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX).min(bytes.len());
-        let to = usize::try_from(len).unwrap_or(usize::MAX).saturating_add(from).min(bytes.len());
-        bytes.slice(from..to)
-    }
-
-    pub(crate) fn owner(&self) -> Handle {
-        self.owner
+        wait_until(&self.done, || self.fetched.get()).await;
+        self.ready(offset, len)
     }
 
     /// Returns whether the window was prefetched from a later chunk.
@@ -85,15 +57,11 @@ impl Slot {
         self.far.is_some()
     }
 
-    /// Returns the window's file offset and length.
-    pub(crate) fn range(&self) -> (u64, u64) {
-        (self.start, self.len)
-    }
-
-    /// Ends the fetch and wakes its readers. `None` means that it failed.
+    /// Ends the fetch and wakes its readers, unless it has ended before. `None` means that it failed.
     pub(crate) fn complete(&self, bytes: Option<Bytes>) {
-        *self.state.lock() = bytes.map_or(Fetched::Failed, Fetched::Ready);
-        self.done.notify_waiters();
+        if self.fetched.set(bytes).is_ok() {
+            self.done.notify_waiters();
+        }
     }
 }
 
@@ -137,6 +105,6 @@ impl ReadAhead {
     /// Evicts the windows that `is_unwanted` selects. Returns the bytes freed.
     #[must_use]
     pub(super) fn evict(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
-        self.slots.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
+        self.slots.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.len).sum()
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct SizeState {
     /// The acknowledged size when the write buffer was last clean. A close or fsync may have confirmed it.
     drained: u64,
     /// A write has failed here. The file ends at this offset, and later writes do not count until those in flight have ended.
-    failed_at: Option<u64>,
+    pub(super) failed_at: Option<u64>,
     /// The size that the master knows.
     committed: u64,
     /// The master lost its log tail, so its next size epoch may be lower.
@@ -26,7 +26,7 @@ pub(crate) struct SizeState {
     /// Counts lost log tails. Each invalidates all earlier chunk locations.
     tails_lost: u64,
     /// Counts truncations by this client.
-    truncations: u64,
+    pub(super) truncations: u64,
 }
 
 impl SizeState {
@@ -83,10 +83,6 @@ impl SizeState {
 
     pub(crate) fn failed_at(&self) -> Option<u64> {
         self.failed_at
-    }
-
-    pub(super) fn clear_failure(&mut self) {
-        self.failed_at = None;
     }
 
     /// Returns the size without the writes that no server has acknowledged.
@@ -147,10 +143,6 @@ impl SizeState {
     pub(super) fn truncate_to(&mut self, size: u64) {
         self.drained = self.drained.min(size);
         self.acked_end = self.acked_end.min(size);
-    }
-
-    pub(super) fn count_truncation(&mut self) {
-        self.truncations += 1;
     }
 
     /// Accepts a lower epoch in the next attributes.

@@ -1,6 +1,6 @@
 //! [`State`]: the parts of an inode's state, and the transitions that change several parts together.
 //!
-//! Each part has private fields. A part's method that would leave another part inconsistent is visible only in this folder.
+//! A part's field or method that could leave another part inconsistent is visible only in this folder.
 //! Methods that drop buffered or prefetched data return the number of bytes to free from the memory budget.
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::lease::CachedAttr;
 use crate::rpc::Reply;
 
 /// The mutable state of an inode. One mutex protects all parts.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct State {
     pub(super) granted: Option<Granted>,
     pub(crate) gate: GateState,
@@ -64,28 +64,6 @@ pub(crate) struct CommitScope {
 }
 
 impl State {
-    pub(super) fn new(chunk: ChunkSize) -> State {
-        State {
-            granted: None,
-            gate: GateState::default(),
-            handles: Handles::default(),
-            attrs: AttrState::default(),
-            size: SizeState::default(),
-            budget: Budget::default(),
-            ungranted: Locations::default(),
-            acked: Acked::default(),
-            ops: WriteOps::default(),
-            buffer: WriteBuffer::new(chunk),
-            writeback: WriteBack::default(),
-            sync: SyncState::default(),
-            errors: ErrSeq::default(),
-            read_pipeline: Pipeline::default(),
-            crowd: Crowd::default(),
-            locks: LockState::default(),
-            was_taken_over: false,
-        }
-    }
-
     /// Returns whether the inode was evicted or its session has ended.
     pub(crate) fn is_dead(&self) -> bool {
         self.gate.is_dead()
@@ -148,7 +126,7 @@ impl State {
     pub(crate) fn take_attr(&mut self, attr: &CachedAttr, index: LogIndex) {
         // A truncation can first appear in a chunk map, which carries no attributes.
         if index >= self.attrs.as_of() && (attr.size_epoch >= self.size.epoch() || self.size.is_rewound()) {
-            self.attrs.store(*attr, index);
+            (self.attrs.cached, self.attrs.as_of) = (Some(*attr), index);
             if attr.size_epoch > self.size.epoch() {
                 self.locations_mut().invalidate_before(attr.size_epoch);
                 self.ops.remove_idle();
@@ -216,7 +194,7 @@ impl State {
         self.locations_mut().clear();
         self.budget.clear_dense();
         self.sync.remove_slots(replaced);
-        self.size.count_truncation();
+        self.size.truncations += 1;
         self.writeback.count_write();
         self.drop_ahead()
     }
@@ -224,7 +202,8 @@ impl State {
     /// Drops all read-ahead windows. Returns the bytes freed.
     #[must_use]
     pub(crate) fn drop_ahead(&mut self) -> u64 {
-        self.crowd.stop();
+        // The prefetch of later chunks stops until the next sequential read.
+        self.crowd.stream = None;
         self.evict_ahead(|_, _| true)
     }
 
@@ -236,10 +215,8 @@ impl State {
             self.size.note_drained();
         }
         let len = data.len() as u64;
-        let granted = self
-            .granted
-            .as_mut()
-            .filter(|granted| granted.grant.kind == GrantKind::Write && self.gate.is_open());
+        let is_open = self.gate.is_open();
+        let granted = self.granted.as_mut().filter(|it| it.grant.kind == GrantKind::Write && is_open);
         let granted = granted.expect("a write was buffered without the right to");
         granted.size = granted.size.max(at + len);
         self.writeback.note_buffered(len);
@@ -274,7 +251,7 @@ impl State {
 
     /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.
     pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
-        let is_stopped = self.gate.get() == Gate::Truncating || self.writeback.is_held();
+        let is_stopped = self.gate.get() == Gate::Truncating || self.writeback.is_held;
         let may = !is_stopped && self.buffer.batches_in_flight() < self.writeback.pipeline.limit();
         if may { self.buffer.take(all) } else { None }
     }
@@ -307,7 +284,7 @@ impl State {
         let freed = self.buffer.truncate(size);
         if self.buffer.batches_in_flight() == 0 {
             let before = self.visible_size();
-            self.size.clear_failure();
+            self.size.failed_at = None;
             self.update_size();
             self.budget.resize(before, self.visible_size());
         }
@@ -316,7 +293,7 @@ impl State {
 
     /// Records that all members of `place` have acknowledged a write that ends at file offset `end`.
     pub(crate) fn note_ack(&mut self, place: &ChunkPlace, end: u64) {
-        if !self.writeback.is_discarded() {
+        if !self.writeback.is_discarded {
             self.note_acked_end(place, end);
             self.sync.note_write(place);
         }
@@ -324,7 +301,7 @@ impl State {
 
     /// Works like [`State::note_ack`] for a write that all members have also synced, together with those in `earlier`.
     pub(crate) fn note_durable_ack(&mut self, place: &ChunkPlace, end: u64, earlier: Option<Unsynced>) {
-        if !self.writeback.is_discarded() {
+        if !self.writeback.is_discarded {
             self.note_acked_end(place, end);
             self.sync.note_durable_write(place, earlier);
         }
@@ -351,7 +328,7 @@ impl State {
             self.buffer.start().map(|start| if self.handles.has_appender() { 0 } else { start });
         let commit = Commit {
             size_at_least: self.size.uncommitted_prefix(first_buffered),
-            mtime: self.attrs.is_touched().then_some(SetTime::Now),
+            mtime: self.attrs.touched.then_some(SetTime::Now),
             synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
             durable,
             synced_size: may_have_grown.then_some(size),
@@ -373,7 +350,7 @@ impl State {
             self.attrs.clear_touched();
         }
         self.attrs.resolve_pending(scope.pending);
-        self.attrs.set_newly_created(false);
+        self.attrs.newly_created = false;
         self.sync.note_recorded(&synced);
         if self.size.acknowledged() > size {
             synced.iter().for_each(|(index, _)| self.sync.note_growth(*index));
@@ -420,7 +397,7 @@ impl State {
         self.sync.clear_recorded();
         self.size.lose_tail();
         // The log's indexes continue from a lower one.
-        self.attrs.reset_index();
+        self.attrs.as_of = LogIndex(0);
         self.granted.iter_mut().for_each(|granted| granted.since = LogIndex(0));
         if self.sync.last_change() > durable {
             self.errors.set(Error::Io);
@@ -458,7 +435,7 @@ impl State {
     /// stays in doubt. Returns the bytes freed.
     #[must_use]
     pub(crate) fn discard(&mut self) -> u64 {
-        self.writeback.set_discarded(true);
+        self.writeback.is_discarded = true;
         self.sync.clear_unsynced();
         self.size.clear_acked();
         self.attrs.discard_uncommitted();
@@ -467,7 +444,7 @@ impl State {
 
     /// Takes over the pending mtime update for a publish. A concurrent commit must not move the published mtime.
     pub(crate) fn begin_publish(&mut self) -> (bool, CommitScope) {
-        let touched = self.attrs.is_touched();
+        let touched = self.attrs.touched;
         self.attrs.clear_touched();
         (touched, CommitScope { writes: self.writeback.writes(), pending: None })
     }

@@ -23,7 +23,7 @@ const EXTENT_COST: u64 = 128;
 pub(crate) type BatchId = u64;
 
 /// The dirty data of one request, within one chunk.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) id: BatchId,
     pub(crate) index: ChunkIndex,
@@ -84,6 +84,12 @@ fn cost_of(count: usize) -> u64 {
 /// Converts a distance within one buffer to an index.
 fn index_of(distance: u64) -> usize {
     usize::try_from(distance).unwrap_or(usize::MAX)
+}
+
+impl Default for WriteBuffer {
+    fn default() -> WriteBuffer {
+        WriteBuffer::new(ChunkSize::DEFAULT)
+    }
 }
 
 impl WriteBuffer {
@@ -342,16 +348,8 @@ impl WriteBuffer {
         let (starts, index) = self.choose(from, to)?;
         let id = self.next_id;
         self.next_id += 1;
-        let mut batch = Batch {
-            id,
-            index,
-            ranges: Vec::new(),
-            parts: Vec::with_capacity(starts.len()),
-            firsts: Vec::new(),
-            bytes: 0,
-            start: *starts.first()?,
-            end: 0,
-        };
+        let parts = Vec::with_capacity(starts.len());
+        let mut batch = Batch { id, index, parts, start: *starts.first()?, ..Batch::default() };
         for start in &starts {
             let Some(extent) = self.extents.remove(start) else { continue };
             let bytes = extent.freeze();
@@ -477,13 +475,8 @@ impl Held {
         let mut spans: Vec<(u64, u64)> =
             self.parts.iter().map(|(start, part)| (*start, start + len_of(part))).collect();
         spans.sort_unstable();
-        let reach = spans.iter().fold(
-            offset,
-            |reach, (start, end)| {
-                if *start <= reach { reach.max(*end) } else { reach }
-            },
-        );
-        reach >= offset.saturating_add(len)
+        let extend = |reach: u64, (start, end)| if start <= reach { reach.max(end) } else { reach };
+        spans.into_iter().fold(offset, extend) >= offset.saturating_add(len)
     }
 }
 

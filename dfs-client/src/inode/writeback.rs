@@ -27,11 +27,11 @@ pub(crate) struct WriteBack {
     /// Writes up to this count are on the replicas and committed.
     flushed_writes: u64,
     /// The file was released without ever getting a name, so failed writes lose nothing.
-    discarded: bool,
+    pub(crate) is_discarded: bool,
     /// The commits in the queue of a directory grant.
     queued: usize,
     /// A queued commit confirms a pending size. The file's chunk must not change until that commit is done.
-    is_held: bool,
+    pub(super) is_held: bool,
 }
 
 impl WriteBack {
@@ -45,20 +45,8 @@ impl WriteBack {
         writes <= self.flushed_writes
     }
 
-    pub(crate) fn set_discarded(&mut self, discarded: bool) {
-        self.discarded = discarded;
-    }
-
-    pub(crate) fn is_discarded(&self) -> bool {
-        self.discarded
-    }
-
     pub(crate) fn has_queued(&self) -> bool {
         self.queued > 0
-    }
-
-    pub(super) fn is_held(&self) -> bool {
-        self.is_held
     }
 
     pub(super) fn begin_queued(&mut self, holds: bool) {

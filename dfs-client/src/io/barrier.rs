@@ -64,11 +64,7 @@ impl<N: Net> Io<N> {
         let try_close = |state: &mut State| !state.writeback.has_queued() && state.gate.try_begin_truncate();
         until.bound(inode.until(|state| try_close(state).then_some(()))).await?;
         let barrier = Barrier { io: Arc::clone(self), inode: Arc::clone(inode) };
-        until
-            .bound(
-                inode.until(|state| (state.is_dead() || state.buffer.batches_in_flight() == 0).then_some(())),
-            )
-            .await?;
+        until.bound(inode.until_batches_end()).await?;
         self.env.memory.free(inode.lock().drop_ahead());
         Ok(barrier)
     }

@@ -56,12 +56,8 @@ impl<N: Net> Io<N> {
     pub(crate) fn defer_acl(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
         let known = self.dirs.attr(ino).filter(|attr| attr.mode & SPECIAL == 0 && !attr.xattrs);
-        if known
-            .and_then(|_| {
-                self.queue_setattr(ino, &SetAttrs { mode: Some(acl.mode()), ..SetAttrs::default() }, caller)
-            })
-            .is_some()
-        {
+        let set = SetAttrs { mode: Some(acl.mode()), ..SetAttrs::default() };
+        if known.is_some() && self.queue_setattr(ino, &set, caller).is_some() {
             return true;
         }
         let Some(inode) = self.inodes.get(ino) else { return false };
@@ -93,7 +89,7 @@ impl<N: Net> Io<N> {
         }
         let caller = self.env.mapped(caller);
         let mut state = inode.lock();
-        let may_defer = state.attrs.is_newly_created() && state.may_buffer() && state.gate.is_open();
+        let may_defer = state.attrs.newly_created && state.may_buffer() && state.gate.is_open();
         if !may_defer || self.pauses.is_paused(inode, &state) {
             return None;
         }
@@ -101,10 +97,8 @@ impl<N: Net> Io<N> {
         let shown = state.show(attr);
         let changes_owner =
             set.uid.is_some_and(|uid| uid != shown.uid) || set.gid.is_some_and(|gid| gid != shown.gid);
-        if !surely_granted(&shown, set, caller) || (changes_owner && state.budget.has_owner_quotas()) {
-            return None;
-        }
-        if !state.attrs.defer(set, caller) {
+        let may_exceed_quota = changes_owner && state.budget.has_owner_quotas();
+        if !surely_granted(&shown, set, caller) || may_exceed_quota || !state.attrs.defer(set, caller) {
             return None;
         }
         let mut batch = None;
@@ -123,7 +117,7 @@ impl<N: Net> Io<N> {
             self.dirty.lock().insert(inode.ino, Arc::clone(inode));
         }
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        Some((shown, batch.map(|batch| async move { io.write_batch(&inode, batch).await })))
+        Some((shown, batch.map(|batch| async move { io.write_batch(&inode, batch, None).await })))
     }
 }
 

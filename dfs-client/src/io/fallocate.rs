@@ -78,17 +78,8 @@ impl<N: Net> Io<N> {
                 for place in group {
                     let Some(range) = within(chunk_size, place.index, offset, end) else { continue };
                     let whole = Some(range) == within(chunk_size, place.index, 0, reach);
-                    let (ranges, crcs, parts) = (vec![range], Vec::new(), Vec::new());
                     let zeros_in = Some(place.chunk());
-                    let put = Put {
-                        index: place.index,
-                        ranges,
-                        crcs,
-                        parts,
-                        zeros_in,
-                        epoch: None,
-                        is_buffered: false,
-                    };
+                    let put = Put { index: place.index, ranges: vec![range], zeros_in, ..Put::default() };
                     let (io, inode) = (Arc::clone(self), Arc::clone(inode));
                     let task = async move {
                         let place = io.put_hole(&inode, put, until).await?;

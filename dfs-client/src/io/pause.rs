@@ -22,6 +22,7 @@ use crate::env::Env;
 use crate::error::Error;
 use crate::inode::{Inode, InodeTable, State};
 use crate::io::Io;
+use crate::io::sync_all::unless_deleted;
 use crate::net::Net;
 use crate::rpc::Scope;
 
@@ -55,12 +56,8 @@ enum Flush {
 
 impl<N: Net> Pauses<N> {
     pub(crate) fn new(env: &Arc<Env<N>>, inodes: &Arc<InodeTable>) -> Arc<Pauses<N>> {
-        Arc::new(Pauses {
-            env: Arc::clone(env),
-            inodes: Arc::clone(inodes),
-            any: AtomicBool::new(false),
-            all: Mutex::default(),
-        })
+        let (env, inodes) = (Arc::clone(env), Arc::clone(inodes));
+        Arc::new(Pauses { env, inodes, any: AtomicBool::new(false), all: Mutex::default() })
     }
 
     /// Returns whether the file is paused. The caller holds the inode's lock, so the pause's flush covers whatever it
@@ -91,11 +88,8 @@ impl<N: Net> Pauses<N> {
             self.any.store(!all.is_empty(), Ordering::Release);
             ended
         };
-        for inode in
-            ended.into_iter().flat_map(|(_, entry)| entry.inos).filter_map(|ino| self.inodes.get(ino))
-        {
-            inode.changed.notify_waiters();
-        }
+        let inos = ended.into_iter().flat_map(|(_, entry)| entry.inos);
+        inos.filter_map(|ino| self.inodes.get(ino)).for_each(|inode| inode.changed.notify_waiters());
     }
 }
 
@@ -153,19 +147,10 @@ impl<N: Net> Io<N> {
     }
 
     async fn flush_paused(self: &Arc<Self>, inos: &[Ino]) -> Flush {
-        let mut tasks = JoinSet::new();
-        for inode in
-            inos.iter().filter_map(|ino| self.inodes.get(*ino)).filter(|inode| !inode.lock().is_flushed())
-        {
-            let io = Arc::clone(self);
-            self.env.spawn_in(&mut tasks, async move { io.flush(&inode, io.env.default_deadline()).await });
-        }
+        let mut tasks = self.spawn_flushes(inos.iter().filter_map(|ino| self.inodes.get(*ino)));
         let mut flush = Flush::Done;
         while let Some(flushed) = tasks.join_next().await {
-            // A deleted file has nothing left to flush.
-            if let Some(error) =
-                flushed.unwrap_or(Err(Error::Io)).err().filter(|error| *error != Error::Stale)
-            {
+            if let Err(error) = unless_deleted(flushed.unwrap_or(Err(Error::Io))) {
                 log::warn!("cannot flush a file for a snapshot: {error}; retrying");
                 flush = Flush::Due;
             }
@@ -177,11 +162,8 @@ impl<N: Net> Io<N> {
     async fn report_pause(&self, number: u64) {
         let Some(flush) = self.pauses.all.lock().get(&number).map(|entry| entry.flush) else { return };
         let paused = Paused { number, flushed: flush == Flush::Done };
-        if let Err(error) = self
-            .rpc
-            .apply_once(&paused, Scope::Any, Until::within(self.env.config.master_deadline), drop)
-            .await
-        {
+        let until = Until::within(self.env.config.master_deadline);
+        if let Err(error) = self.rpc.apply_once(&paused, Scope::Any, until, drop).await {
             log::debug!("cannot answer a pause: {error}");
         }
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{PoolId, PoolUse, QuotaNotice, ReturnAllowances};
-use tokio::task::JoinSet;
 
 use crate::deadline::Until;
 use crate::inode::{Inode, Pool};
@@ -35,7 +34,7 @@ impl<N: Net> Io<N> {
     pub(crate) fn quotas_changed(self: &Arc<Self>, link: LinkId, notice: QuotaNotice) {
         for (ino, id) in notice.files {
             if let Some(inode) = self.inodes.get(ino) {
-                inode.lock().budget.join(Some(self.pool(id)));
+                inode.lock().budget.pool = Some(self.pool(id));
             }
         }
         for id in notice.recall {
@@ -74,11 +73,7 @@ impl<N: Net> Io<N> {
 
     /// Flushes files in parallel. Their handles report any failure.
     pub(crate) async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
-        let mut tasks = JoinSet::new();
-        for inode in inodes.into_iter().filter(|inode| !inode.lock().is_flushed()) {
-            let io = Arc::clone(self);
-            self.env.spawn_in(&mut tasks, async move { io.flush(&inode, io.env.default_deadline()).await });
-        }
+        let mut tasks = self.spawn_flushes(inodes.into_iter());
         while let Some(flushed) = tasks.join_next().await {
             if let Ok(Err(error)) = flushed {
                 log::debug!("cannot flush a file for a quota: {error}");

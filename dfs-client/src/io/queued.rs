@@ -94,14 +94,9 @@ impl<N: Net> Io<N> {
     pub(crate) fn queue_times(&self, inode: &Inode) {
         self.with_queueable(inode, |state| {
             let (ino, epoch) = state.attrs.need_commit().then(|| (inode.ino, state.size.epoch()))?;
-            self.dirs.commit(QueuedSize {
-                ino,
-                epoch,
-                size: None,
-                sets_mtime: true,
-                awaits_data: false,
-                pending: None,
-            })?;
+            let times =
+                QueuedSize { ino, epoch, size: None, sets_mtime: true, awaits_data: false, pending: None };
+            self.dirs.commit(times)?;
             state.note_queued_mtime();
             Some(())
         });
@@ -111,9 +106,8 @@ impl<N: Net> Io<N> {
     pub(crate) fn queue_setattr(&self, ino: Ino, set: &SetAttrs, caller: Caller) -> Option<Attr> {
         let Some(inode) = self.inodes.get(ino) else { return self.dirs.setattr(ino, set, caller) };
         // The master changes the data version only for a commit. No other client has seen that of a newly created file.
-        let hides_writes = |state: &State| {
-            set.mtime.is_some() && state.attrs.need_commit() && !state.attrs.is_newly_created()
-        };
+        let hides_writes =
+            |state: &State| set.mtime.is_some() && state.attrs.need_commit() && !state.attrs.newly_created;
         if hides_writes(&inode.lock()) {
             self.queue_times(&inode);
         }
@@ -173,9 +167,8 @@ impl<N: Net> Io<N> {
             let is_unwritten =
                 state.size.committed() == 0 && !state.size.needs_commit() && !state.ops.any_in_doubt();
             let place = self.chunks.known_write_place(state, ChunkIndex(0), None);
-            let chunk = place
-                .filter(|place| place.new && is_unwritten && state.buffer.batches_in_flight() == 0)?
-                .chunk();
+            let is_idle = state.buffer.batches_in_flight() == 0;
+            let chunk = place.filter(|place| place.new && is_unwritten && is_idle)?.chunk();
             let (batch, size) = (state.next_batch(true)?, state.visible_size());
             let digest = digest_alone(&batch, size);
             self.send(inode, batch);
@@ -189,10 +182,8 @@ impl<N: Net> Io<N> {
                 (state.buffer.batches_in_flight() == 0).then(|| commit.has_no_loss(state).then(is_there))
             });
             let in_expected_chunk = tokio::time::timeout(PENDING_WAIT, ended).await.ok().flatten();
-            io.dirs.decide(
-                commit.ticket,
-                if in_expected_chunk.is_some() { Verdict::Written } else { Verdict::Withdrawn },
-            );
+            let verdict = if in_expected_chunk.is_some() { Verdict::Written } else { Verdict::Withdrawn };
+            io.dirs.decide(commit.ticket, verdict);
             if in_expected_chunk == Some(true) && io.dirs.outcome(expected).await.is_ok() {
                 _ = closed.send(());
             } else {

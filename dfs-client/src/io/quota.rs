@@ -62,7 +62,7 @@ impl<N: Net> Io<N> {
         // At a full quota, asking the replicas first spares each overwrite a recount.
         let is_full = {
             let state = inode.lock();
-            state.cost(span) > 0 && state.budget.pool().is_some_and(|pool| pool.is_full())
+            state.cost(span) > 0 && state.budget.pool.as_ref().is_some_and(|pool| pool.is_full())
         };
         if is_full && self.unallocated_rest(inode, span, until).await?.len == 0 {
             return Ok(debit(0));
@@ -99,7 +99,7 @@ impl<N: Net> Io<N> {
         bytes: u64,
         until: Until,
     ) -> Result<()> {
-        let take = |state: &mut State| match state.budget.pool() {
+        let take = |state: &mut State| match state.budget.pool.as_ref() {
             Some(pool) if bytes > 0 && !pool.take(bytes, self.env.now()) => Err(bytes),
             Some(_) | None => Ok(bytes),
         };
@@ -118,7 +118,7 @@ impl<N: Net> Io<N> {
     fn debit(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, span: Span) -> Option<u64> {
         let now = self.env.now();
         let cost = state.debit(span, now)?;
-        if let Some(pool) = state.budget.pool().filter(|pool| cost > 0 && pool.take_renewal(now)) {
+        if let Some(pool) = state.budget.pool.as_ref().filter(|pool| cost > 0 && pool.take_renewal(now)) {
             self.env.spawn(Arc::clone(self).renew_ahead(Arc::clone(inode), Arc::clone(pool)));
         }
         Some(cost)
@@ -146,7 +146,7 @@ impl<N: Net> Io<N> {
         loop {
             let pool = {
                 let mut state = inode.lock();
-                match (take(&mut state), state.budget.pool()) {
+                match (take(&mut state), state.budget.pool.as_ref()) {
                     (Err(_), Some(pool)) => Arc::clone(pool),
                     (Ok(bytes), _) | (Err(bytes), None) => return Ok(bytes),
                 }
@@ -206,7 +206,7 @@ impl<N: Net> Io<N> {
                 own.renew(allowance, reply.sent, spent);
             }
             Reserved { allowance, pool: id } if state.budget.is_in(&own) => {
-                state.budget.join(allowance.map(|_| io.pool(id)))
+                state.budget.pool = allowance.map(|_| io.pool(id))
             }
             Reserved { .. } => {}
         });
@@ -242,7 +242,7 @@ impl<N: Net> Io<N> {
             let mut state = inode.lock();
             if state.fits_in(span, allocated) {
                 if state.may_buffer() && state.writeback.writes() == before {
-                    state.budget.note_allocated(allocated);
+                    state.budget.allocated = allocated;
                 }
                 return Ok(Span { len: 0, ..span });
             }

@@ -66,14 +66,8 @@ impl<N: Net> Io<N> {
             let slot = state.ahead().covering(chunk, piece.offset, u64::from(piece.range.len));
             (piece, slot.map(Arc::clone))
         });
-        let pieces = pieces.collect();
-        Some(Start {
-            len,
-            size_epoch: state.size.epoch(),
-            truncations: state.size.truncations(),
-            held,
-            pieces,
-        })
+        let (pieces, size) = (pieces.collect(), &state.size);
+        Some(Start { len, size_epoch: size.epoch(), truncations: size.truncations(), held, pieces })
     }
 
     async fn finish_read(
@@ -248,9 +242,7 @@ impl<N: Net> Io<N> {
             }
             check_not_truncated(inode, truncations, until).await.map(|()| all)
         };
-        hashed
-            .await
-            .map_err(|error| if error == Refused::OldEpoch { Error::NotSupported } else { error.into() })
+        hashed.await.map_err(|why| if why == Refused::OldEpoch { Error::NotSupported } else { why.into() })
     }
 
     /// Serves a read from a read-ahead window that has arrived.

@@ -18,17 +18,6 @@ use crate::split::{pieces, window};
 /// Most windows that one stream holds for each MiB of its reach. This only limits chunk sizes below 1 MiB.
 const SLOTS_PER_MIB: u64 = 2;
 
-/// Marks the slot as failed if the fetch is dropped before its end.
-struct Fetching(Arc<Slot>);
-
-impl Drop for Fetching {
-    fn drop(&mut self) {
-        if self.0.is_pending() {
-            self.0.complete(None);
-        }
-    }
-}
-
 impl<N: Net> Io<N> {
     /// Prefetches the windows after the current read of `len` bytes, and evicts those behind the stream. The reader
     /// itself fetches a window that it reads completely, typically a small file, because a task would only wake one
@@ -40,9 +29,9 @@ impl<N: Net> Io<N> {
         (offset, len): (u64, u64),
         (owner, plan): (Handle, Plan),
     ) {
-        self.plan_ahead(inode, state, (offset, len), (owner, plan))
-            .into_iter()
-            .for_each(|fetch| self.env.spawn(fetch));
+        for fetch in self.plan_ahead(inode, state, (offset, len), (owner, plan)) {
+            self.env.spawn(fetch);
+        }
         if plan.limit >= state.visible_size() {
             self.follow_crowd(inode, state, owner, offset, plan);
         }
@@ -64,7 +53,7 @@ impl<N: Net> Io<N> {
         // Windows out of reach are left over from before a backward seek.
         let reach = behind..=offset.saturating_add(plan.reach) / step;
         let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
-        self.env.memory.free(state.evict_ahead(|at, slot| slot.owner() == owner && is_left(at, slot)));
+        self.env.memory.free(state.evict_ahead(|at, slot| slot.owner == owner && is_left(at, slot)));
         if state.gate.get() == Gate::Truncating {
             return fetches;
         }
@@ -96,25 +85,21 @@ impl<N: Net> Io<N> {
         at: u64,
         slot: Slot,
     ) -> impl Future<Output = ()> + Send + use<N> {
-        self.env.memory.add(slot.charged());
+        self.env.memory.add(slot.len);
         let slot = Arc::new(slot);
         state.ahead().insert(at, Arc::clone(&slot));
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        let (slot, size_epoch) = (Fetching(slot), state.size.epoch());
+        // The slot fails if its fetch ends without data, or is dropped.
+        let (slot, size_epoch) = (scopeguard::guard(slot, |slot| slot.complete(None)), state.size.epoch());
         let started = state.read_pipeline.start(self.env.now());
-        async move { io.fetch_slot(&inode, slot, size_epoch, started).await }
+        async move {
+            io.fetch_slot(&inode, &slot, size_epoch, started).await;
+            drop(slot);
+        }
     }
 
-    async fn fetch_slot(
-        self: Arc<Self>,
-        inode: &Arc<Inode>,
-        fetching: Fetching,
-        size_epoch: SizeEpoch,
-        started: Started,
-    ) {
-        let slot = &fetching.0;
-        let until = self.env.default_deadline();
-        let (start, len) = slot.range();
+    async fn fetch_slot(&self, inode: &Arc<Inode>, slot: &Slot, size_epoch: SizeEpoch, started: Started) {
+        let (until, &Slot { start, len, .. }) = (self.env.default_deadline(), slot);
         for piece in pieces(self.session.facts().chunk_size, start, len) {
             // A slot is one window, and that is one piece.
             match self.chunks.get_cached(inode, (piece, size_epoch), until).await {
@@ -131,6 +116,5 @@ impl<N: Net> Io<N> {
                 Err(error) => log::debug!("inode {}: read-ahead failed: {error}", inode.ino),
             }
         }
-        drop(fetching);
     }
 }

@@ -106,11 +106,8 @@ impl<N: Net> Io<N> {
         self.check_writer(to, to_at, len, false)?;
         let writer = Arc::clone(to);
         let (from, to) = (Arc::clone(&from.inode), Arc::clone(&to.inode));
-        let source = match self
-            .chunks
-            .place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until)
-            .await
-        {
+        let granted = Source::Grant(size_epoch);
+        let source = match self.chunks.place_of(&from, (pieces[0], size_epoch), &granted, until).await {
             // Only a read notices lost data.
             Ok(Some(place)) if place.lost.is_none() => place,
             Ok(_) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
@@ -149,14 +146,10 @@ impl<N: Net> Io<N> {
             let (io, ends) = (Arc::clone(self), Arc::clone(&ends));
             let at = piece.offset - pieces[0].offset;
             let task = async move {
-                let (copied, end) =
-                    (io.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
-                (
-                    end,
-                    copied.map(|copied| {
-                        copied.map(|copied| io.note_copied(&ends.writer, &copied, to_at + end))
-                    }),
-                )
+                let copied = io.relay_piece(&ends, piece, to_at + at).await;
+                let end = at + u64::from(piece.range.len);
+                let note = |copied| io.note_copied(&ends.writer, &copied, to_at + end);
+                (end, copied.map(|copied| copied.map(note)))
             };
             self.env.spawn_in(&mut tasks, trace::carry(task));
         }
@@ -234,7 +227,8 @@ impl<N: Net> Io<N> {
             Some(Ok(_)) | None => {}
         }
         let bytes = self.chunks.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
-        let place = self.chunks.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
+        let put = Put::of_ranges(index, [(range, bytes)]);
+        let place = self.chunks.put_as(to, &put, &mut Some(taken), *until).await?;
         Ok(Some(CopiedPiece { place, without_fallback: false }))
     }
 

@@ -51,28 +51,21 @@ impl<N: Net> Io<N> {
 
     async fn sync_open(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {
         self.write_dirty(inode, datasync, until).await?;
-        let (seen_durable, (chunks, size), known, grows, touched, shared) = {
+        let (chunks, size, is_overwrite, shared, metadata) = {
             let state = inode.lock();
             let (_, durable) = self.session.log_seen();
             let chunks = state.sync.unsynced();
             let known = state.sync.unrecorded().is_empty()
                 && chunks.iter().all(|chunk| state.sync.is_recorded(chunk));
-            let grows = state.size.needs_commit();
-            let shared = state.is_shared();
-            (
-                state.sync.last_change() <= durable,
-                (chunks, state.size.acknowledged()),
-                known,
-                grows,
-                state.attrs.need_commit(),
-                shared,
-            )
+            let (grows, shared) = (state.size.needs_commit(), state.is_shared());
+            let is_changed = state.sync.last_change() > durable || (state.attrs.need_commit() && !datasync);
+            // This client may not have seen the log index of other clients' commits.
+            let metadata = grows || shared || is_changed;
+            (chunks, state.size.acknowledged(), known && !grows, shared, metadata)
         };
         let own: BTreeSet<ChunkId> = chunks.iter().map(|unsynced| unsynced.chunk).collect();
         let others = async { if shared { self.sync_others(inode, own, until).await } else { Ok(()) } };
-        // This client may not have seen the log index of other clients' commits.
-        let metadata = grows || shared || !seen_durable || (touched && !datasync);
-        if known && !grows {
+        if is_overwrite {
             // The commit does not depend on this data, so the three steps can run concurrently.
             let commit =
                 async { if metadata { self.commit(inode, Extra::DURABLE, until).await } else { Ok(()) } };
@@ -150,9 +143,9 @@ impl<N: Net> Io<N> {
             first = next;
         }
         // A location from before another client's truncation does not describe the slot's current chunk.
-        chunks
-            .iter()
-            .for_each(|(index, chunk)| inode.lock().locations_mut().invalidate_unless(*index, *chunk));
+        for (index, chunk) in &chunks {
+            inode.lock().locations_mut().invalidate_unless(*index, *chunk);
+        }
         // This client does not report the loss of other clients' writes.
         let unsynced = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
         let others = chunks.into_iter().map(unsynced).collect();

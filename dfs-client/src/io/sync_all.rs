@@ -98,9 +98,8 @@ impl<N: Net> Io<N> {
     pub(crate) async fn flush_dirty(self: &Arc<Self>, until: Until) -> Result<()> {
         let flush = |inode| {
             let io = Arc::clone(self);
-            self.env.spawn_joinable(trace::carry(
-                async move { io.flush(&inode, io.env.default_deadline()).await },
-            ))
+            let flush = async move { io.flush(&inode, io.env.default_deadline()).await };
+            self.env.spawn_joinable(trace::carry(flush))
         };
         let mut outcome = Ok(());
         for task in self.dirty_inodes().into_iter().map(flush).collect::<Vec<_>>() {
@@ -144,11 +143,8 @@ impl<N: Net> Io<N> {
     fn unsynced_in_table(&self) -> Vec<FileChunks> {
         let of_inode = |inode: Arc<crate::inode::Inode>| {
             let state = inode.lock();
-            FileChunks {
-                ino: inode.ino,
-                chunks: state.sync.unsynced(),
-                has_writer: state.handles.has_writer(),
-            }
+            let (chunks, has_writer) = (state.sync.unsynced(), state.handles.has_writer());
+            FileChunks { ino: inode.ino, chunks, has_writer }
         };
         self.inodes.all().into_iter().map(of_inode).filter(|file| !file.chunks.is_empty()).collect()
     }
@@ -210,7 +206,7 @@ impl<N: Net> Io<N> {
         }
         // These locks keep an eviction or an open from moving the state meanwhile.
         let inodes = self.inodes.lock();
-        let Some(mut state) = inodes.get(ino).map(crate::inode::Inode::lock) else {
+        let Some(mut state) = inodes.get(&ino).map(|inode| inode.lock()) else {
             return self.unsynced.lock().end_chunk_sync(ino, synced, version, is_lost);
         };
         // An fsync may have found and reported the loss meanwhile.
@@ -238,11 +234,8 @@ impl<N: Net> Io<N> {
         }
     }
 
-    async fn sync_file(
-        self: &Arc<Self>,
-        FileChunks { ino, chunks, .. }: FileChunks,
-        until: Until,
-    ) -> Result<()> {
+    async fn sync_file(self: &Arc<Self>, file: FileChunks, until: Until) -> Result<()> {
+        let FileChunks { ino, chunks, .. } = file;
         let due: BTreeSet<ChunkId> = chunks.into_iter().map(|it| it.chunk).collect();
         if let Some(inode) = self.inodes.get(ino) {
             let (chunks, size) = {
@@ -266,6 +259,6 @@ fn written(ino: Ino, unsynced: &Unsynced) -> WrittenChunk {
 }
 
 /// Ignores the error for a file that was deleted, which has nothing left to write.
-fn unless_deleted(result: Result<()>) -> Result<()> {
+pub(super) fn unless_deleted(result: Result<()>) -> Result<()> {
     result.or_else(|error| if error == Error::Stale { Ok(()) } else { Err(error) })
 }

@@ -124,11 +124,7 @@ impl UnsyncedFiles {
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = FileChunks> + '_ {
-        self.chunks.iter().map(|(ino, chunks)| FileChunks {
-            ino: *ino,
-            chunks: chunks.to_vec(),
-            has_writer: false,
-        })
+        self.chunks.iter().map(|(&ino, all)| FileChunks { ino, chunks: all.to_vec(), has_writer: false })
     }
 
     pub(super) fn losses(&self) -> impl Iterator<Item = Ino> + '_ {
@@ -232,7 +228,7 @@ impl UnsyncedFiles {
         self.take_chunks(ino);
         self.add_chunks(ino, left.chunks.into_iter());
         if left.lost {
-            self.changes.entry(ino).or_default().lost = true;
+            self.note_loss(ino);
         }
     }
 }
@@ -252,12 +248,10 @@ impl<N: Net> Io<N> {
         let mut saved: Vec<_> = self.inodes.all().into_iter().map(of_inode).collect();
         let durable = self.session.log_seen().1;
         let UnsyncedFiles { chunks, changes, .. } = &*self.unsynced.lock();
-        saved.extend(
-            chunks.iter().map(|(ino, all)| SavedUnsynced(*ino, saved_chunks(all), LogIndex(0), false)),
-        );
-        saved.extend(
-            changes.iter().map(|(ino, change)| SavedUnsynced(*ino, Vec::new(), change.last, change.lost)),
-        );
+        let of_chunks =
+            |(&ino, all): (&Ino, &Chunks)| SavedUnsynced(ino, saved_chunks(all), LogIndex(0), false);
+        saved.extend(chunks.iter().map(of_chunks));
+        saved.extend(changes.iter().map(|(&ino, it)| SavedUnsynced(ino, Vec::new(), it.last, it.lost)));
         saved.retain(|SavedUnsynced(_, chunks, last, lost)| !chunks.is_empty() || *last > durable || *lost);
         saved
     }
@@ -281,7 +275,7 @@ impl<N: Net> Io<N> {
     pub(super) fn unsynced_state(&self, ino: Ino) -> (Vec<Unsynced>, Change) {
         // These locks keep an eviction or an open from moving the state meanwhile.
         let inodes = self.inodes.lock();
-        let state = inodes.get(ino).map(Inode::lock);
+        let state = inodes.get(&ino).map(|inode| inode.lock());
         let table = self.unsynced.lock();
         let mut chunks = state.as_ref().map(|state| state.sync.unsynced()).unwrap_or_default();
         chunks.extend(table.chunks.get(&ino).into_iter().flatten());

@@ -53,11 +53,8 @@ impl<N: Net> Io<N> {
             let state = inode.lock();
             (state.visible_size(), state.size.epoch())
         };
-        let pieces = pieces(
-            self.session.facts().chunk_size,
-            range.start,
-            range.end.min(size).saturating_sub(range.start),
-        );
+        let len = range.end.min(size).saturating_sub(range.start);
+        let pieces = pieces(self.session.facts().chunk_size, range.start, len);
         let mut total = Warmed::default();
         for of_chunk in pieces.chunk_by(|a, b| a.index == b.index) {
             if !self.chunks.refresh_content(inode, of_chunk[0].index, until).await? {

@@ -70,14 +70,8 @@ impl Write<'_> {
         let part = |piece: &Piece| (piece.range, self.data.slice(index(piece.offset)..index(end(piece))));
         let requests =
             all.chunk_by(|a, b| a.offset / window == b.offset / window).flat_map(|it| it.chunks(RANGES_MAX));
-        requests
-            .map(|some| {
-                (
-                    some[0].offset..end(&some[some.len() - 1]),
-                    Put::of_ranges(some[0].index, some.iter().map(part)),
-                )
-            })
-            .collect()
+        let range = |some: &[Piece]| some[0].offset..end(&some[some.len() - 1]);
+        requests.map(|some| (range(some), Put::of_ranges(some[0].index, some.iter().map(part)))).collect()
     }
 }
 
@@ -230,7 +224,7 @@ impl<N: Net> Io<N> {
             let tails_lost = inode.lock().size.tails_lost();
             if append {
                 let map = self.chunks.fetch_map(inode, ChunkIndex(0), 1, until).await?;
-                if done.precedes_truncation(len_of(data.len())?, &map)
+                if done.precedes_truncation(data.len() as u64, &map)
                     || write.follows.is_some_and(|end| map.size < end)
                 {
                     break;
@@ -289,21 +283,18 @@ impl<N: Net> Io<N> {
         let (append, mut epoch) = (write.append, done.append_epoch);
         for (Range { start, end }, piece) in write.puts(self.session.facts().chunk_size, done.at) {
             let key = if planted!(PiecesByChunk) { piece.index.0 } else { start };
-            let place = match done.pieces.get(&key) {
-                Some(put) => {
-                    let place = self.chunks.write_place(inode, piece.index, None, None, until).await?;
-                    let kept = place.chunk() == put.chunk
-                        || Box::pin(self.was_cloned(inode, put, &place, until)).await?;
-                    if append && !kept {
-                        // The chunk is gone, so the append starts again at the current end.
-                        *done = Placed::default();
-                        return Ok(None);
-                    }
-                    kept.then_some(place)
+            let mut stored = None;
+            if let Some(put) = done.pieces.get(&key) {
+                let place = self.chunks.write_place(inode, piece.index, None, None, until).await?;
+                if place.chunk() == put.chunk || Box::pin(self.was_cloned(inode, put, &place, until)).await? {
+                    stored = Some(place);
+                } else if append {
+                    // The chunk is gone, so the append starts again at the current end.
+                    *done = Placed::default();
+                    return Ok(None);
                 }
-                None => None,
-            };
-            let place = match place {
+            }
+            let place = match stored {
                 Some(place) => place,
                 None => {
                     let put = Put { epoch: done.append_epoch, ..piece };
@@ -359,12 +350,8 @@ impl<N: Net> Io<N> {
         epoch: SizeEpoch,
         until: Until,
     ) -> Result<(), Refused> {
-        let request = Commit {
-            size_at_least: end,
-            mtime: Some(SetTime::Now),
-            hole,
-            ..Commit::nothing(inode.ino, epoch)
-        };
+        let mtime = Some(SetTime::Now);
+        let request = Commit { size_at_least: end, mtime, hole, ..Commit::nothing(inode.ino, epoch) };
         self.rpc.apply(&request, inode.scope(), until, inode.step(|state, it| state.take_change(&it))).await
     }
 
@@ -381,7 +368,7 @@ impl<N: Net> Io<N> {
         until: Until,
     ) -> Result<Option<usize>> {
         let (inode, Write { offset, data, runs, append, .. }) = (&open.inode, write);
-        let span = Span { offset, len: len_of(data.len())?, append };
+        let span = Span { offset, len: data.len() as u64, append };
         self.check_writer(open, offset, span.len, append)?;
         let mut debit = None;
         loop {
@@ -417,15 +404,14 @@ impl<N: Net> Io<N> {
                 }
                 Buffered::Wait => {
                     self.relieve();
-                    until
-                        .bound(async {
-                            tokio::select! {
-                                biased;
-                                () = changed => {}
-                                () = freed => {}
-                            }
-                        })
-                        .await?;
+                    let progress = async {
+                        tokio::select! {
+                            biased;
+                            () = changed => {}
+                            () = freed => {}
+                        }
+                    };
+                    until.bound(progress).await?;
                 }
             }
         }
@@ -446,15 +432,9 @@ impl<N: Net> Io<N> {
         let whole = 0..data.len();
         match checked.and_then(|()| self.buffer(&open, span, (data, &[whole]), false, BACKLOG_MAX)) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
-            Ok(Buffered::Wait | Buffered::Admit | Buffered::Renew | Buffered::Touch | Buffered::Through) => {
-                None
-            }
+            Ok(_) => None,
             Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
             Err(error) => Some(Err(error)),
         }
     }
-}
-
-fn len_of(len: usize) -> Result<u64> {
-    u64::try_from(len).map_err(|_| Error::TooBig)
 }

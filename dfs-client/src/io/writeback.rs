@@ -8,6 +8,7 @@ use dfs_proto::meta::{AskSize, Attr, SetTime, TellSize};
 use dfs_proto::units::IO_MAX;
 use dfs_proto::{planted, trace};
 use parking_lot::MutexGuard;
+use tokio::task::JoinSet;
 
 use crate::chunk::Put;
 use crate::deadline::Until;
@@ -38,26 +39,9 @@ impl Extra {
 
 /// The sync that a batch requests with its write.
 #[derive(Clone, Copy, Debug)]
-struct Durable {
+pub(super) struct Durable {
     /// The unsynced writes of the batch's slot, all acknowledged before the batch is sent.
     earlier: Option<Unsynced>,
-}
-
-/// Counts a flush as in progress until it is dropped.
-struct Flushing<'a>(&'a Inode);
-
-impl<'a> Flushing<'a> {
-    fn begin(inode: &'a Inode, end: u64) -> Flushing<'a> {
-        inode.lock().begin_flush(end);
-        Flushing(inode)
-    }
-}
-
-impl Drop for Flushing<'_> {
-    fn drop(&mut self) {
-        self.0.lock().writeback.end_flush();
-        self.0.changed.notify_waiters();
-    }
 }
 
 /// Returns the number of writes that have returned, and their debits under a quota.
@@ -93,7 +77,7 @@ impl<N: Net> Io<N> {
 
     pub(super) fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        self.env.spawn(async move { io.write_batch(&inode, batch).await });
+        self.env.spawn(async move { io.write_batch(&inode, batch, None).await });
     }
 
     /// Sends the dirty data of all files if memory is short.
@@ -107,38 +91,29 @@ impl<N: Net> Io<N> {
     }
 
     /// Writes one batch and records the outcome. Must run to completion, because no other task retries the batch.
-    pub(super) async fn write_batch(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
-        self.write_batch_as(inode, batch, None).await;
-    }
-
-    async fn write_batch_as(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch, durable: Option<Durable>) {
+    pub(super) async fn write_batch(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        batch: Batch,
+        durable: Option<Durable>,
+    ) {
         // Without earlier writes, no recovery can have lost any.
         let since = durable.map(|sync| sync.earlier.map_or(ChunkVersion(u32::MAX), |earlier| earlier.since));
-        let Batch { id, index, bytes, start, end, .. } = batch;
         let crcs = batch.crcs();
-        let put = Put {
-            index,
-            ranges: batch.ranges,
-            crcs,
-            parts: batch.parts,
-            zeros_in: None,
-            epoch: None,
-            is_buffered: true,
-        };
+        let Batch { id, index, ranges, parts, bytes, start, end, .. } = batch;
+        let put = Put { index, ranges, crcs, parts, is_buffered: true, ..Put::default() };
         let started = inode.lock().writeback.pipeline.start(self.env.now());
         // Buffered data is retried indefinitely, or on a soft mount until its timeout.
+        let until = self.env.default_deadline();
         let reply = tokio::select! {
             biased;
-            reply = self.chunks.put_and_sync(inode, &put, since, self.env.default_deadline()) => reply,
+            reply = async { self.chunks.write(inode, &put, since, &mut None, until).await } => reply,
             () = inode.until(|state| state.buffer.is_abandoned(id).then_some(())) => Err(Error::Io.into()),
         };
         drop(put);
         if let Some(written) = reply.as_ref().ok().filter(|_| bytes == u64::from(IO_MAX)) {
-            self.complete_in_pipeline(
-                (inode, |state| &mut state.writeback.pipeline),
-                &written.place,
-                started,
-            );
+            let place = &written.place;
+            self.complete_in_pipeline((inode, |state| &mut state.writeback.pipeline), place, started);
         }
         let (from, to) = {
             let mut state = inode.lock();
@@ -147,7 +122,7 @@ impl<N: Net> Io<N> {
                     Some(sync) => state.note_durable_ack(&written.place, end, sync.earlier),
                     None => state.note_ack(&written.place, end),
                 },
-                Err(_) if state.writeback.is_discarded() => {}
+                Err(_) if state.writeback.is_discarded => {}
                 Err(refused) => {
                     let error = Error::from(refused);
                     log::error!(
@@ -204,7 +179,11 @@ impl<N: Net> Io<N> {
         if is_drained(&inode.lock()) {
             return Ok(());
         }
-        let _flushing = Flushing::begin(inode, end);
+        inode.lock().begin_flush(end);
+        let _flushing = scopeguard::guard((), |()| {
+            inode.lock().writeback.end_flush();
+            inode.changed.notify_waiters();
+        });
         // This task sends one batch itself. A small file has only one, and spawning a task would cost more than the
         // round trip.
         let own = {
@@ -214,7 +193,7 @@ impl<N: Net> Io<N> {
             own
         };
         if let Some(batch) = own {
-            Arc::clone(self).write_batch(inode, batch).await;
+            self.write_batch(inode, batch, None).await;
         }
         until.bound(inode.until(|state| (state.is_dead() || is_drained(state)).then_some(()))).await
     }
@@ -223,22 +202,17 @@ impl<N: Net> Io<N> {
     /// does not wait for later writes.
     pub(super) async fn drain_durably(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let Some(mut batches) = self.take_durable(inode) else { return self.drain(inode, until).await };
-        let end = batches
-            .iter()
-            .map(|(batch, _)| batch.end)
-            .max()
-            .unwrap_or(0)
-            .max(inode.lock().size.acknowledged());
+        let written_end = batches.iter().map(|(batch, _)| batch.end).max().unwrap_or(0);
+        let end = written_end.max(inode.lock().size.acknowledged());
         let own = batches.pop();
         let spawn = |(batch, sync)| {
             let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-            self.env.spawn_joinable(trace::carry(async move {
-                io.write_batch_as(&inode, batch, Some(sync)).await
-            }))
+            let write = async move { io.write_batch(&inode, batch, Some(sync)).await };
+            self.env.spawn_joinable(trace::carry(write))
         };
         let others: Vec<_> = batches.into_iter().map(spawn).collect();
         if let Some((batch, sync)) = own {
-            Arc::clone(self).write_batch_as(inode, batch, Some(sync)).await;
+            self.write_batch(inode, batch, Some(sync)).await;
         }
         for task in others {
             until.bound(task).await?.map_err(|_| Error::Io)?;
@@ -313,6 +287,19 @@ impl<N: Net> Io<N> {
         state.writeback.note_flushed(writes);
         state.budget.note_committed(accepted);
         Ok(())
+    }
+
+    /// Starts a task for each file that needs a flush.
+    pub(super) fn spawn_flushes(
+        self: &Arc<Self>,
+        inodes: impl Iterator<Item = Arc<Inode>>,
+    ) -> JoinSet<Result<()>> {
+        let mut tasks = JoinSet::new();
+        for inode in inodes.filter(|inode| !inode.lock().is_flushed()) {
+            let io = Arc::clone(self);
+            self.env.spawn_in(&mut tasks, async move { io.flush(&inode, io.env.default_deadline()).await });
+        }
+        tasks
     }
 
     /// Flushes the file in a task of its own, for a caller that may be cancelled.
@@ -428,9 +415,7 @@ impl<N: Net> Io<N> {
                     // The connection task has logged the reason.
                     Err(Error::Access) if io.session.view().denied => {}
                     // The flush is retried, and close reports the error to the application.
-                    Err(error) => {
-                        log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
-                    }
+                    Err(error) => log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying"),
                 }
             });
         }
@@ -444,11 +429,10 @@ impl<N: Net> Io<N> {
             let state = inode.lock();
             state.attrs.need_commit() && state.may_buffer()
         };
-        if waits {
-            Box::pin(self.commit_for_attr(inode, Extra::default(), self.env.default_deadline())).await
-        } else {
-            Ok(None)
+        if !waits {
+            return Ok(None);
         }
+        Box::pin(self.commit_for_attr(inode, Extra::default(), self.env.default_deadline())).await
     }
 
     /// Flushes the file if a read of this range could otherwise miss a write that has returned. Returns the size up to which the
@@ -479,7 +463,7 @@ impl<N: Net> Io<N> {
             let AskSize { ino, number, flush } = query;
             let inode = io.inodes.get(ino);
             // Another client now knows a data version, so an mtime must no longer replace the commit of later writes.
-            inode.iter().for_each(|inode| inode.lock().attrs.set_newly_created(false));
+            inode.iter().for_each(|inode| inode.lock().attrs.newly_created = false);
             let flushed = match (&inode, flush) {
                 (Some(inode), Some(range)) => io.flush_for_reader(inode, range).await,
                 (Some(inode), None) => {

@@ -7,15 +7,14 @@
 
 use std::time::Duration;
 
-use dfs_proto::locks::{LockKind, Locked, Range};
+use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{CancelLock, SetLock};
 use tokio::time::Instant;
 
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{FileHandle, Inode, OpenFile, State};
-use crate::lock::LockAsk;
-use crate::lock::Locks;
+use crate::lock::{LockAsk, Locks};
 use crate::net::Net;
 use crate::rpc::Refused;
 
@@ -25,15 +24,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 impl OpenFile {
     /// Waits for announced closes whose release would change the outcome of `wanted`.
     pub(super) async fn await_closes(&self, wanted: LockAsk, blocking: bool) {
-        let LockAsk { owner, pid, range, kind } = wanted;
-        let awaited = |state: &State| {
-            state.locks.awaited_close(
-                Locked { owner, pid, range, kind },
-                self.serial,
-                blocking,
-                Instant::now(),
-            )
-        };
+        let awaited =
+            |state: &State| state.locks.awaited_close(wanted, self.serial, blocking, Instant::now());
         let Some(expires) = awaited(&self.inode.lock()) else { return };
         let released = self.inode.until(|state| awaited(state).is_none().then_some(()));
         // A timeout means that the close was not the last one.
@@ -51,14 +43,14 @@ impl<N: Net> Locks<N> {
     pub(super) async fn send_due_unlocks(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         loop {
             let Some(owner) = inode.lock().locks.unlocks_due().first().copied() else { return Ok(()) };
-            let parts = inode.lock().locks.parts(owner, Range::ALL);
+            let parts = inode.lock().locks.held().parts(owner, Range::ALL);
             for &(range, _) in parts.iter().filter(|(_, kind)| kind.is_none()) {
                 let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
                 self.rpc.call_in(&request, inode.scope(), until).await?;
             }
             let mut state = inode.lock();
             // Another close may have released more meanwhile. Nothing is locked during the turn, so the loop ends.
-            if state.locks.parts(owner, Range::ALL) == parts {
+            if state.locks.held().parts(owner, Range::ALL) == parts {
                 state.locks.note_unlock_sent(owner);
             }
         }

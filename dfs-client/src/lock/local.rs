@@ -32,7 +32,8 @@ fn is_full(state: &State) -> bool {
 
 /// Releases local locks, which needs neither grant nor lease. Returns false if the master must be asked.
 pub(super) fn unlock(state: &mut State, owner: u64, range: Range) -> bool {
-    let is_local = state.locks.is_local() && !(is_full(state) && state.locks.would_split(owner, range));
+    let is_local =
+        state.locks.is_local() && !(is_full(state) && state.locks.held().would_split(owner, range));
     if is_local {
         state.locks.unlock(owner, range);
     }
@@ -41,9 +42,7 @@ pub(super) fn unlock(state: &mut State, owner: u64, range: Range) -> bool {
 
 /// Returns the conflicting lock of this client that F_GETLK reports.
 pub(super) fn first_blocker(state: &State, wanted: LockAsk) -> Option<LockHeld> {
-    let LockAsk { owner, pid, range, kind } = wanted;
-    let blockers = state.locks.held().blockers(Locked { owner, pid, range, kind });
-    let first = blockers.min_by_key(|held| held.range.start)?;
+    let first = state.locks.held().blockers(wanted).min_by_key(|held| held.range.start)?;
     Some(LockHeld { range: first.range, kind: first.kind, pid: LockClass::untag(first.pid) })
 }
 
@@ -61,26 +60,20 @@ impl<N: Net> Locks<N> {
     }
 
     /// Grants or refuses a lock without a request. Returns `None` if the master must be asked.
-    pub(super) fn lock_locally(
-        &self,
-        file: &OpenFile,
-        wanted: LockAsk,
-        blocking: bool,
-    ) -> Option<Result<()>> {
-        let LockAsk { owner, pid, range, kind } = wanted;
+    pub(super) fn lock_locally(&self, file: &OpenFile, wanted: LockAsk, waits: bool) -> Option<Result<()>> {
         let mut state = file.inode.lock();
-        if !self.decides(&state, file, range) || is_full(&state) {
+        if !self.decides(&state, file, wanted.range) || is_full(&state) {
             return None;
         }
         if first_blocker(&state, wanted).is_some() {
-            return (!blocking).then_some(Err(Error::Locked));
+            return (!waits).then_some(Err(Error::Locked));
         }
         if !state.locks.is_local() {
             // A request in flight may still change the master's table.
             let _turn = file.inode.lock_turn.try_lock().ok()?;
             state.locks.begin_local(Arc::clone(&self.local_slots).try_acquire_owned().ok()?);
         }
-        state.locks.lock(file.id, Locked { owner, pid, range, kind });
+        state.locks.lock(file.id, wanted);
         Some(Ok(()))
     }
 

@@ -8,8 +8,7 @@ use tokio::sync::OwnedMutexGuard;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::OpenFile;
-use crate::lock::LockAsk;
-use crate::lock::Locks;
+use crate::lock::{LockAsk, Locks};
 use crate::net::Net;
 
 /// The lock on a reserved range, until it is dropped.
@@ -73,9 +72,8 @@ impl<N: Net> Locks<N> {
         };
         let reserved = Reserved { locks: Arc::clone(self), file: Arc::clone(file), owner, range, turn };
         match self.lock(file, wanted, Some(over)).await {
-            Ok(()) => Ok(reserved),
             Err(Error::Interrupted) => Err(Error::TimedOut),
-            Err(error) => Err(error),
+            locked => locked.map(|()| reserved),
         }
     }
 }

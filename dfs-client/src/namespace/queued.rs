@@ -28,18 +28,14 @@ impl<N: Net> Namespace<N> {
     /// Waits until a change in these directories can be queued, or returns false. Requests their grants if the change `gains`.
     async fn prepare(self: &Arc<Self>, dirs: &[Ino], gains: bool, until: Until) -> Result<bool> {
         for dir in dirs {
-            let readiness = self.dirs.readiness(*dir, gains);
-            if readiness == Readiness::Request {
-                // In its own task: a cancelled request would leave the grant's state unknown.
-                self.env.spawn(Arc::clone(self).request_grant(*dir));
-            }
-            match readiness {
-                Readiness::Granted => {}
-                Readiness::Request | Readiness::Requested => {
-                    until.bound(self.dirs.request_ended(*dir)).await?
-                }
+            match self.dirs.readiness(*dir, gains) {
+                Readiness::Granted => continue,
                 Readiness::Unavailable => return Ok(false),
+                // In its own task: a cancelled request would leave the grant's state unknown.
+                Readiness::Request => self.env.spawn(Arc::clone(self).request_grant(*dir)),
+                Readiness::Requested => {}
             }
+            until.bound(self.dirs.request_ended(*dir)).await?;
         }
         self.dirs.admit_change(dirs[0], until).await.map(|()| true)
     }
@@ -47,11 +43,9 @@ impl<N: Net> Namespace<N> {
     /// Lists one more page of a granted directory, if a change of `target` cannot be queued without that. A run of changes in a
     /// large directory thus pays one request per page, and a single change never waits for a whole listing.
     async fn list_further(&self, dir: Ino, target: Target<'_>, until: Until) -> Result<()> {
-        if let Some(cookie) = self.dirs.next_page(dir, target)
-            && let Some(reply) =
-                Box::pin(self.cache.fetch_view(&self.rpc, dir, (None, Caller::default()), cookie, until))
-                    .await?
-        {
+        let Some(cookie) = self.dirs.next_page(dir, target) else { return Ok(()) };
+        let fetch = self.cache.fetch_view(&self.rpc, dir, (None, Caller::default()), cookie, until);
+        if let Some(reply) = Box::pin(fetch).await? {
             self.dirs.note_page(dir, &reply.body);
         }
         Ok(())

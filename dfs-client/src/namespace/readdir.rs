@@ -95,11 +95,7 @@ impl<N: Net> Namespace<N> {
             self.prefetch.list_next(ino, &page.entries);
         }
         let page = Arc::new(page);
-        {
-            let mut pages = dir.inner.pages.lock();
-            pages.current = Some(Arc::clone(&page));
-            pages.next = None;
-        }
+        *dir.inner.pages.lock() = Pages { current: Some(Arc::clone(&page)), next: None };
         let at = page.position(cookie).unwrap_or(0);
         Ok(self.serve(&page, at, called))
     }
@@ -136,11 +132,10 @@ impl<N: Net> Namespace<N> {
         if dir.inner.ino.is_in_snapshot() {
             return Ok(());
         }
-        let drained = self.dirs.sync(self.env.default_deadline()).await;
-        let synced = match drained {
-            Ok(()) => self.sync_dir(dir.inner.ino).await,
-            failed => failed,
-        };
+        let mut synced = self.dirs.sync(self.env.default_deadline()).await;
+        if synced.is_ok() {
+            synced = self.sync_dir(dir.inner.ino).await;
+        }
         let synced = if self.report_loss(dir.inner.ino) { Err(Error::Io) } else { synced };
         if synced == Err(Error::Io) {
             // The caller checks next what was lost, and must not find those names in the kernel's cache.

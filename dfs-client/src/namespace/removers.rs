@@ -21,16 +21,10 @@ const PROCESSES_KEPT: usize = 2048;
 const DIRS_KEPT: usize = 16_384;
 
 /// A map that keeps the `KEPT` most recently used keys, and at most twice as many.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Recent<K, V, const KEPT: usize> {
     new: BTreeMap<K, V>,
     old: BTreeMap<K, V>,
-}
-
-impl<K, V, const KEPT: usize> Default for Recent<K, V, KEPT> {
-    fn default() -> Self {
-        Recent { new: BTreeMap::new(), old: BTreeMap::new() }
-    }
 }
 
 impl<K: Ord, V: Default, const KEPT: usize> Recent<K, V, KEPT> {

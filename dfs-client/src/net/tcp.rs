@@ -109,19 +109,18 @@ impl TcpNet {
             config.masters.iter().partition(|text| Endpoint::parse(text, port::MASTER).is_ok());
         let texts = if valid.is_empty() { invalid } else { valid };
         let masters = MasterList::of(texts.into_iter().map(String::as_str)).map(Masters::new);
-        TcpNet {
-            inner: Arc::new(Inner {
-                config,
-                links: Mutex::default(),
-                masters,
-                found: OnceLock::new(),
-                servers,
-                keyring,
-                bad_credential,
-                holder: Holder::default(),
-                denials: Mutex::default(),
-            }),
-        }
+        let inner = Inner {
+            config,
+            links: Mutex::default(),
+            masters,
+            found: OnceLock::new(),
+            servers,
+            keyring,
+            bad_credential,
+            holder: Holder::default(),
+            denials: Mutex::default(),
+        };
+        TcpNet { inner: Arc::new(inner) }
     }
 }
 
@@ -148,7 +147,7 @@ impl Client<TcpNet> {
     /// Returns whether the client has authenticated itself with a credential.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.shared.env.net.inner.holder.is_set()
+        self.shared.env.net.inner.holder.get().is_some()
     }
 
     /// Returns the client's credential, for further connections of this process.

@@ -55,10 +55,8 @@ impl<N: Net> Client<N> {
             let mut state = inode.lock();
             state.sync.note_stat();
             let is_valid = |attr: &CachedAttr| !shared.cache.trust(ino, attr.told).is_zero();
-            let cached = state
-                .attrs
-                .cached()
-                .filter(|attr| is_valid(attr) && state.may_cache() && !state.attrs.need_commit());
+            let is_current = state.may_cache() && !state.attrs.need_commit();
+            let cached = state.attrs.cached().filter(|attr| is_valid(attr) && is_current);
             cached.map(|CachedAttr { attr, told }| CachedAttr { attr: state.show(attr), told })
         };
         cached.or_else(|| self.leased_attr(ino, Some(&inode)))
@@ -123,17 +121,16 @@ impl<N: Net> Client<N> {
                 }
             };
             let failed_changes = shared.dirs.failed_changes();
-            let error =
-                match shared.files.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await {
-                    Ok(Some(attr)) => return Ok(attr),
-                    Ok(None) => continue,
-                    Err(error)
-                        if inode.ended_with(error) && shared.dirs.failed_changes() == failed_changes =>
-                    {
-                        error
-                    }
-                    Err(error) => return Err(error),
-                };
+            let changed =
+                shared.files.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await;
+            let error = match changed {
+                Ok(Some(attr)) => return Ok(attr),
+                Ok(None) => continue,
+                Err(error) => error,
+            };
+            if !inode.ended_with(error) || shared.dirs.failed_changes() != failed_changes {
+                return Err(error);
+            }
             if set.size.is_some() && Box::pin(shared.files.may_have_truncated(&inode, until)).await? {
                 return Err(error);
             }

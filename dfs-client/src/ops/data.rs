@@ -40,27 +40,16 @@ impl<N: Net> std::fmt::Debug for AppendLock<N> {
     }
 }
 
-/// Counts an append as in progress until it is dropped, so that its client's turn does not end before it.
-struct Appending {
-    inode: Arc<Inode>,
-    begins_turn: bool,
-}
-
-impl Appending {
-    fn begin(inode: &Arc<Inode>, begins_turn: bool) -> Appending {
+/// Counts an append as in progress until the result is dropped, so that its client's turn does not end before it.
+fn count_append(inode: &Arc<Inode>, begins_turn: bool) -> impl Drop + use<> {
+    let handles = &mut inode.lock().handles;
+    handles.appending += 1;
+    handles.beginning_turn += usize::from(begins_turn);
+    scopeguard::guard(Arc::clone(inode), move |inode| {
         let handles = &mut inode.lock().handles;
-        handles.appending += 1;
-        handles.beginning_turn += usize::from(begins_turn);
-        Appending { inode: Arc::clone(inode), begins_turn }
-    }
-}
-
-impl Drop for Appending {
-    fn drop(&mut self) {
-        let handles = &mut self.inode.lock().handles;
         handles.appending -= 1;
-        handles.beginning_turn -= usize::from(self.begins_turn);
-    }
+        handles.beginning_turn -= usize::from(begins_turn);
+    })
 }
 
 impl<N: Net> Client<N> {
@@ -175,21 +164,10 @@ impl<N: Net> Client<N> {
         append: bool,
         lock: &mut AppendLock<N>,
     ) -> Result<usize> {
-        let whole = 0..data.len();
-        self.write_runs(
-            handle,
-            Write {
-                offset,
-                data: &data,
-                runs: &[whole],
-                append,
-                follows: lock.end,
-                within: None,
-                takes_turn: false,
-            },
-            lock,
-        )
-        .await
+        let (whole, follows) = (0..data.len(), lock.end);
+        let write =
+            Write { offset, data: &data, runs: &[whole], append, follows, within: None, takes_turn: false };
+        self.write_runs(handle, write, lock).await
     }
 
     pub(super) async fn write_runs(
@@ -198,33 +176,21 @@ impl<N: Net> Client<N> {
         mut write: Write<'_>,
         lock: &mut AppendLock<N>,
     ) -> Result<usize> {
-        let env = &self.shared.env;
+        let (env, io) = (&self.shared.env, &self.shared.io);
         let prepaid = env.pace(Resource::Bytes, handle.ino(), write.data.len() as u64).await;
         let until = env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            let _appending = write.append.then(|| Appending::begin(&open.inode, false));
-            let mut written = self
-                .shared
-                .io
-                .write_in_session(&open, write, &mut lock.reserved, &mut done, until)
-                .await
-                .transpose();
-            if written.is_none() {
+            let _appending = write.append.then(|| count_append(&open.inode, false));
+            let mut written = io.write_in_session(&open, write, &mut lock.reserved, &mut done, until).await;
+            if written == Ok(None) {
                 // If the turn ends before this append, the lock ensures its progress.
                 write.takes_turn = false;
                 let _first = Box::pin(self.take_turn(&open.inode, until)).await;
-                written = Box::pin(self.shared.io.write_in_session(
-                    &open,
-                    write,
-                    &mut lock.reserved,
-                    &mut done,
-                    until,
-                ))
-                .await
-                .transpose();
+                let again = io.write_in_session(&open, write, &mut lock.reserved, &mut done, until);
+                written = Box::pin(again).await;
             }
-            match written.unwrap_or(Err(Error::Io)) {
+            match written.and_then(|len| len.ok_or(Error::Io)) {
                 // A new session must not repeat what may have taken effect: another client may have overwritten it since.
                 Err(error) if done.is_empty() => {
                     lock.reserved = None;
@@ -239,10 +205,10 @@ impl<N: Net> Client<N> {
     }
 
     /// Waits for this client's turn. If that comes, returns a guard that keeps it from ending.
-    async fn take_turn(&self, inode: &Arc<Inode>, until: Until) -> Option<Appending> {
+    async fn take_turn(&self, inode: &Arc<Inode>, until: Until) -> Option<impl Drop + use<N>> {
         self.shared.files.take_turn(inode, until).await;
         let is_granted = inode.lock().may_buffer();
-        let first = is_granted.then(|| Appending::begin(inode, true))?;
+        let first = is_granted.then(|| count_append(inode, true))?;
         // The last holder's open has revoked the lease, and the next append needs one. While it waited for that, the turn would end.
         if !self.is_unprivileged(inode.ino)
             && let Ok(attr) = self.getattr(inode.ino).await
@@ -276,7 +242,7 @@ impl<N: Net> Client<N> {
         let until = self.shared.env.default_deadline();
         let open = handle.open();
         let flushed = self.shared.io.close(&open.inode, open.has_written(), until).await;
-        open.inode.lock().attrs.set_newly_created(false);
+        open.inode.lock().attrs.newly_created = false;
         open.at_close()?;
         flushed
     }
@@ -298,7 +264,7 @@ impl<N: Net> Client<N> {
             let flushed = state.is_flushed();
             if flushed {
                 // After this close, attribute changes are no longer deferred.
-                state.attrs.set_newly_created(false);
+                state.attrs.newly_created = false;
                 state.writeback.note_all_flushed();
             }
             flushed
@@ -341,10 +307,8 @@ impl<N: Net> Client<N> {
     /// Extends the file to at least `size` bytes. The new range reads as zeros.
     pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
         let until = self.shared.env.default_deadline();
-        self.shared
-            .files
-            .across_sessions(handle, until, |open| self.shared.io.extend_in_session(open, size, until))
-            .await
+        let extend = |open| self.shared.io.extend_in_session(open, size, until);
+        self.shared.files.across_sessions(handle, until, extend).await
     }
 
     /// Checks that the quotas and the cluster have space for the part of `len` bytes at `offset` that is not allocated
@@ -446,9 +410,7 @@ impl<N: Net> Client<N> {
     /// `offset` is at or beyond the end of the file.
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
         let until = self.shared.env.default_deadline();
-        self.shared
-            .files
-            .across_sessions(handle, until, |open| self.shared.io.seek_in_session(open, offset, what, until))
-            .await
+        let seek = |open| self.shared.io.seek_in_session(open, offset, what, until);
+        self.shared.files.across_sessions(handle, until, seek).await
     }
 }

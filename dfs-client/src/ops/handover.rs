@@ -1,18 +1,18 @@
-//! Passes a session with its open files and locks to a client in another process.
+//! Passes a session with its open files and locks to a client in another process, or ends that of a client that has died.
 //!
 //! The master sees an ordinary reconnection. A handover carries no buffered data and no queued change, so both are sent first.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::{Ino, Term};
+use dfs_proto::ids::{Ino, SessionId, Term};
 
 use crate::client::Client;
 use crate::config::{Config, Upcalls};
 use crate::deadline::Until;
 use crate::handover::{Handover, SavedDirs, SavedSession, SyncRisk};
 use crate::inode::FileHandle;
-use crate::net::Net;
+use crate::net::{Net, NetError};
 use crate::shared::Shared;
 
 /// The interval at which [`Client::quiesce`] checks for background work that has no completion signal.
@@ -96,6 +96,21 @@ impl<N: Net> Client<N> {
     pub fn sync_risks(&self, ino: Ino) -> Vec<SyncRisk> {
         let _stable = self.shared.session_change.lock();
         self.shared.io.sync_risks(ino)
+    }
+
+    /// Returns the id of the current session.
+    #[must_use]
+    pub fn session(&self) -> SessionId {
+        self.shared.session.id()
+    }
+
+    /// Ends the session of a client that is known to be dead. Its opens and grants end at once, and the servers reject
+    /// its writes in flight. Do not use this for a client that is merely unresponsive.
+    ///
+    /// # Errors
+    /// If no master accepts the request. The session then ends with its lease.
+    pub async fn end_session_of_dead(&self, session: SessionId) -> Result<(), NetError> {
+        self.shared.end_dead_session(session).await
     }
 
     /// Returns the term of the last leader that has served this client.

@@ -26,9 +26,8 @@ impl<N: Net> Client<N> {
     }
 
     fn drop_attr_if_written(&self, entry: &mut DirEntry) {
-        entry
-            .attr
-            .take_if(|attr| self.shared.inodes.get(attr.ino).is_some_and(|inode| inode.lock().is_written()));
+        let is_written = |ino| self.shared.inodes.get(ino).is_some_and(|inode| inode.lock().is_written());
+        entry.attr.take_if(|attr| is_written(attr.ino));
     }
 
     /// Returns a page of a directory in key order. Checks no permission. Files that are being written come without attributes.

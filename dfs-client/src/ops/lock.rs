@@ -49,7 +49,7 @@ impl<N: Net> Client<N> {
         let mut interrupted = std::pin::pin!(interrupted);
         // A waiting request counts as a lock, even if it is a conversion.
         let adds_lock = interrupted.is_some()
-            || !file.open().inode.lock().locks.would_replace(ask.owner, ask.range, ask.kind);
+            || !file.open().inode.lock().locks.held().would_replace(ask.owner, ask.range, ask.kind);
         let reserved = if adds_lock { file.reserve_lock()? } else { None };
         loop {
             let open = file.open();
@@ -100,14 +100,10 @@ impl<N: Net> Client<N> {
     /// Unlocks a range (F_UNLCK). Needs no request if the owner holds none of it and no request waits.
     pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
         let (shared, until) = (&self.shared, self.shared.env.default_deadline());
-        let splits = file.open().inode.lock().locks.would_split(owner, range);
+        let splits = file.open().inode.lock().locks.held().would_split(owner, range);
         let _reserved = if splits { file.reserve_lock()? } else { None };
-        shared
-            .files
-            .across_sessions(file, until, |open| async move {
-                shared.locks.unlock(&open, owner, range, until).await
-            })
-            .await
+        let unlock = |open| async move { shared.locks.unlock(&open, owner, range, until).await };
+        shared.files.across_sessions(file, until, unlock).await
     }
 
     /// Returns a lock that conflicts with `ask`, if there is one (F_GETLK).

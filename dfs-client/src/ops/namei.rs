@@ -110,11 +110,8 @@ impl<N: Net> Client<N> {
         let make = |creds| Lookup { parent, name: name.clone(), creds };
         let Reply { body: attr, told, index, .. } =
             shared.rpc.apply_as(caller, Scope::Any, until, make, |reply| reply).await?;
-        Ok((
-            Some(DirEntry { name, ino: attr.ino, kind: attr.kind, cookie: 0, attr: Some(attr) }),
-            told,
-            index,
-        ))
+        let entry = DirEntry { name, ino: attr.ino, kind: attr.kind, cookie: 0, attr: Some(attr) };
+        Ok((Some(entry), told, index))
     }
 
     /// Adds this client's buffered writes to attributes that the master read at `index`.
@@ -153,10 +150,8 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(parent), None);
         let mode = mode.into();
-        if let Some(attr) = self
-            .queue_entry(NewEntry { parent, name, kind: FileKind::Dir, mode, target: None, caller })
-            .await?
-        {
+        let new = NewEntry { parent, name, kind: FileKind::Dir, mode, target: None, caller };
+        if let Some(attr) = self.queue_entry(new).await? {
             return Ok(attr);
         }
         let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
@@ -195,14 +190,8 @@ impl<N: Net> Client<N> {
     ) -> Result<CachedAttr> {
         let shared = &self.shared;
         shared.namespace.note_writer(caller, Some(parent), None);
-        let new = NewEntry {
-            parent,
-            name,
-            kind: FileKind::Symlink,
-            mode: 0o777.into(),
-            target: Some(target),
-            caller,
-        };
+        let (kind, mode) = (FileKind::Symlink, 0o777.into());
+        let new = NewEntry { parent, name, kind, mode, target: Some(target), caller };
         if let Some(attr) = self.queue_entry(new).await? {
             return Ok(attr);
         }

@@ -16,6 +16,7 @@ use crate::lease::{CachedAttr, LeaseStamp};
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
+const READ_ONLY: Access = Access { read: true, write: false };
 const WRITE_ONLY: Access = Access { read: false, write: true };
 
 impl<N: Net> Client<N> {
@@ -78,15 +79,12 @@ impl<N: Net> Client<N> {
         if access.write
             && let Some(created) = Box::pin(shared.namespace.queue_create(new, until)).await?
         {
-            let file = shared
-                .files
-                .open_staged(&created.staged, &created.attr, created.note, access)
-                .ok_or(Error::Io)?;
+            let file = shared.files.open_staged(&created.staged, &created.attr, created.note, access);
+            let file = file.ok_or(Error::Io)?;
             shared.namespace.note_writer(caller, Some(parent), Some(&file));
             return Ok((created.attr, file));
         }
-        self.request_create(parent, Name::from(name), mode, (access, false), (exclusive, truncate), caller)
-            .await
+        self.request_create(parent, name, mode, (access, false), (exclusive, truncate), caller).await
     }
 
     /// Works like [`Client::create`], and opens the file like [`Client::open_to_append`]. The creation is never queued.
@@ -98,21 +96,14 @@ impl<N: Net> Client<N> {
         (exclusive, truncate): (bool, bool),
         caller: Caller,
     ) -> Result<(CachedAttr, FileHandle)> {
-        self.request_create(
-            parent,
-            Name::from(name),
-            mode.into(),
-            (WRITE_ONLY, true),
-            (exclusive, truncate),
-            caller,
-        )
-        .await
+        self.request_create(parent, name, mode.into(), (WRITE_ONLY, true), (exclusive, truncate), caller)
+            .await
     }
 
     async fn request_create(
         &self,
         parent: Ino,
-        name: Name,
+        name: &[u8],
         mode: NewMode,
         (access, appends): (Access, bool),
         (exclusive, truncate): (bool, bool),
@@ -122,7 +113,7 @@ impl<N: Net> Client<N> {
         let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
         let handle = if appends { handle.for_append() } else { handle };
         let make = |creds| {
-            let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
+            let (name, mode, umasked) = (Name::from(name), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
         let step = move |reply: Reply<Created>| {
@@ -144,11 +135,11 @@ impl<N: Net> Client<N> {
             let installed = shared.files.install(&opening, opened.with_body(body));
             let open = installed.file.open();
             let mut state = open.inode.lock();
-            state.attrs.set_newly_created(made && access.write);
+            state.attrs.newly_created = made && access.write;
             if made {
                 let grant = state.grant().id;
                 state.sync.note_alone(grant);
-                state.handles.note_created();
+                state.handles.is_created = true;
             }
             installed
         };
@@ -188,11 +179,8 @@ impl<N: Net> Client<N> {
     /// a handle from [`Client::open`].
     pub async fn open_to_append(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
         check_live(ino)?;
-        let shared = &self.shared;
-        let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
-        shared.io.commit_deferred(ino, until).await?;
-        let (_, file) = shared.files.open_file(ino, WRITE_ONLY, OpenMode::Append, caller, until).await?;
-        shared.namespace.note_writer(caller, None, Some(&file));
+        let file = self.open_as(ino, WRITE_ONLY, OpenMode::Append, caller).await?;
+        self.shared.namespace.note_writer(caller, None, Some(&file));
         Ok(file)
     }
 
@@ -202,19 +190,18 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Busy`] if another client has the file open for writing.
     pub async fn open_program(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
-        self.open_to_read(ino, OpenMode::Execute, caller).await
+        self.open_as(ino, READ_ONLY, OpenMode::Execute, caller).await
     }
 
     /// Opens the caller's file in the trash for reading.
     pub(crate) async fn open_trashed(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
-        self.open_to_read(ino, OpenMode::Trashed, caller).await
+        self.open_as(ino, READ_ONLY, OpenMode::Trashed, caller).await
     }
 
-    async fn open_to_read(&self, ino: Ino, mode: OpenMode, caller: Caller) -> Result<FileHandle> {
+    async fn open_as(&self, ino: Ino, access: Access, mode: OpenMode, caller: Caller) -> Result<FileHandle> {
         let shared = &self.shared;
         let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
         shared.io.commit_deferred(ino, until).await?;
-        let access = Access { read: true, write: false };
         Ok(shared.files.open_file(ino, access, mode, caller, until).await?.1)
     }
 

@@ -128,12 +128,10 @@ impl<N: Net> Client<N> {
         let step = move |reply: Reply<Published>| {
             let Published { attr, replaced } = reply.body;
             let unleased = cache.note_dirs(&reply).is_none().then_some(parent);
-            [unleased, Some(attr.ino), replaced.map(|old| old.ino)]
-                .into_iter()
-                .flatten()
-                .for_each(|ino| cache.changed_attrs(ino));
+            let changed = [unleased, Some(attr.ino), replaced.map(|old| old.ino)];
+            changed.into_iter().flatten().for_each(|ino| cache.changed_attrs(ino));
             let mut state = published.lock();
-            state.handles.note_published();
+            state.handles.is_published = true;
             state.attrs.note_mtime(mtime);
             state.end_commit(scope, (synced, size), &reply.with_body(attr));
             attr

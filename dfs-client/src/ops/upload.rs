@@ -1,7 +1,7 @@
 //! Uploads in parts. An upload is given as its directory and the user who keeps it, who must be root.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Access, ChargeUpload, Creds, JoinUpload, Name, NewMode};
+use dfs_proto::meta::{Access, ChargeUpload, JoinUpload, Name, NewMode};
 
 use crate::client::Client;
 use crate::config::Caller;
@@ -9,10 +9,6 @@ use crate::error::Result;
 use crate::inode::FileHandle;
 use crate::net::Net;
 use crate::rpc::Scope;
-
-fn creds_of(caller: Caller) -> Creds {
-    Creds { uid: caller.uid, gid: caller.gid, groups: None }
-}
 
 impl<N: Net> Client<N> {
     /// Counts an upload's parts against the quotas of the file that `caller` will create: see [`ChargeUpload`].
@@ -23,14 +19,8 @@ impl<N: Net> Client<N> {
         more: u64,
         caller: Caller,
     ) -> Result<()> {
-        let make = |creds| ChargeUpload {
-            dir,
-            parent,
-            name: name.map(Name::from),
-            more,
-            creds,
-            keeper: creds_of(keeper),
-        };
+        let name = || name.map(Name::from);
+        let make = |creds| ChargeUpload { dir, parent, name: name(), more, creds, keeper: keeper.creds() };
         self.shared.rpc.apply_as(caller, Scope::Any, self.shared.env.default_deadline(), make, drop).await
     }
 
@@ -50,7 +40,7 @@ impl<N: Net> Client<N> {
             mode,
             handle,
             creds,
-            keeper: creds_of(keeper),
+            keeper: keeper.creds(),
         };
         Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }

@@ -60,9 +60,8 @@ impl<N: Net> Client<N> {
                 return CacheState::Granted(Duration::ZERO);
             }
             let (session, now) = (&self.shared.session, self.shared.env.now());
-            CacheState::Granted(
-                session.lease_left(now).saturating_sub(LEASE_MARGIN).min(session.cache_left(now)),
-            )
+            let lease_left = session.lease_left(now).saturating_sub(LEASE_MARGIN);
+            CacheState::Granted(lease_left.min(session.cache_left(now)))
         } else if state.handles.is_empty() {
             no_handle
         } else {

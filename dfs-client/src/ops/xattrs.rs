@@ -54,18 +54,16 @@ impl<N: Net> Client<N> {
         }
         if name == USAGE_XATTR {
             shared.dirs.drain(shared.env.default_deadline()).await?;
-        }
-        if name == USAGE_XATTR
-            && let Some(inode) = shared.inodes.get(ino)
-        {
-            // A file's usage includes its buffered writes, as its size does.
-            Box::pin(shared.io.flush_detached(&inode, shared.env.default_deadline())).await?;
+            if let Some(inode) = shared.inodes.get(ino) {
+                // A file's usage includes its buffered writes, as its size does.
+                Box::pin(shared.io.flush_detached(&inode, shared.env.default_deadline())).await?;
+            }
         }
         if is_acl(name) {
             // A deferred mode change also changes the ACL.
             shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
-        self.request_xattr(ino, name).await
+        Ok(shared.rpc.call(&Getxattr { ino, name: Name::from(name) }).await?.value.into_vec())
     }
 
     /// Caches the extended attributes of a busy directory under its permission lease, unless they are known.
@@ -77,11 +75,6 @@ impl<N: Net> Client<N> {
             shared.leases.lock().note_summary(&busy, summary, shared.env.now());
         }
         Ok(())
-    }
-
-    async fn request_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        let request = Getxattr { ino, name: Name::from(name) };
-        Ok(self.shared.rpc.call(&request).await?.value.into_vec())
     }
 
     /// Returns the result of [`Client::getxattr`] if that needs no request.

@@ -97,14 +97,11 @@ impl<N: Net> Prefetch<N> {
                 pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
             };
             if sender.send(first).is_ok() && is_new {
-                prefetch.see(dir, &entries);
+                let [dirs, files] =
+                    [FileKind::Dir, FileKind::File].map(|kind| prefetch.in_order(&entries, kind));
+                prefetch.walks.lock().walk.seen(dir, dirs, files);
                 prefetch.list_coming();
             }
         });
-    }
-
-    fn see(&self, dir: Ino, entries: &[DirEntry]) {
-        let (dirs, files) = (self.in_order(entries, FileKind::Dir), self.in_order(entries, FileKind::File));
-        self.walks.lock().walk.seen(dir, dirs, files);
     }
 }

@@ -13,6 +13,7 @@ use dfs_proto::meta::{GetServers, ServerAddr, Servers, Suspect, SuspectReport, S
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use scopeguard::ScopeGuard;
 
 use crate::config::Hedging;
 use crate::error::Result;
@@ -31,9 +32,9 @@ const REPORT_AGAIN_US: u64 = 10_000_000;
 const RECHECK_US: u64 = 1_000_000;
 
 /// The known chunk servers and their statistics.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Directory {
-    epoch: u64,
+    pub(super) epoch: u64,
     pub(super) digest: Option<u64>,
     list: BTreeMap<ServerNum, Arc<ServerAddr>>,
     pub(super) routes: Routes,
@@ -50,23 +51,7 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(os_boot: OsBootId, hedging: Hedging) -> Directory {
-        Directory {
-            epoch: 0,
-            digest: None,
-            list: BTreeMap::new(),
-            routes: Routes::default(),
-            hedges: Hedges::new(hedging),
-            lagging: Lagging::default(),
-            windows: ReadWindows::default(),
-            os_boot,
-            reported: BTreeMap::new(),
-
-            rechecked: None,
-        }
-    }
-
-    pub(super) fn epoch(&self) -> u64 {
-        self.epoch
+        Directory { hedges: Hedges::new(hedging), os_boot, ..Directory::default() }
     }
 
     pub(super) fn replace(&mut self, servers: Servers) {
@@ -117,21 +102,6 @@ impl Directory {
     }
 }
 
-/// Counts a request as in flight until it ends or is dropped.
-struct Running<'a, N: Net> {
-    rpc: &'a Rpc<N>,
-    server: ServerNum,
-    ended: bool,
-}
-
-impl<N: Net> Drop for Running<'_, N> {
-    fn drop(&mut self) {
-        if !self.ended {
-            self.rpc.servers.lock().routes.dropped(self.server);
-        }
-    }
-}
-
 impl<N: Net> Rpc<N> {
     async fn refresh_servers(&self) {
         match self.call(&GetServers { known: self.servers_digest() }).await {
@@ -178,12 +148,12 @@ impl<N: Net> Rpc<N> {
             out.flags = out.flags.with(Actor::current().reader_flags());
         }
         self.servers.lock().routes.started(num);
-        let mut running = Running { rpc: self, server: num, ended: false };
+        let if_dropped = scopeguard::guard(num, |num| self.servers.lock().routes.dropped(num));
         let sent = self.env.now();
         let reply = self.env.net.transfer(&Peer::Server(addr), out, timeouts).await;
         let now = self.env.now();
         let took = now.0.saturating_sub(sent.0);
-        running.ended = true;
+        ScopeGuard::into_inner(if_dropped);
         if reply.as_ref().is_err_and(|error| self.servers.lock().should_recheck(error, now)) {
             // The probe's reply says whether the list has changed. A busy session would otherwise send no keepalive.
             self.session.suspect_link();

@@ -90,7 +90,7 @@ impl<N: Net> Rpc<N> {
                 reply = &mut slow => return reply,
                 () = unresponsive() => {}
             }
-            self.servers.lock().routes.unresponsive(first.server, self.env.now());
+            self.avoid(first.server);
             slow.await
         };
         let tried = [tried, &[first.server]].concat();
@@ -153,13 +153,8 @@ impl<N: Net> Rpc<N> {
 
     /// Like [`Self::becomes_overdue`], but waits longer: a server that a crowd of readers has just turned to sends all first replies late.
     pub(crate) async fn falls_behind(&self, server: ServerNum, others: &[ServerNum]) {
-        self.until_unresponsive(
-            server,
-            others,
-            self.env.now(),
-            Instant::now() + self.env.config.chunk_deadline,
-        )
-        .await;
+        let (sent, earliest) = (self.env.now(), Instant::now() + self.env.config.chunk_deadline);
+        self.until_unresponsive(server, others, sent, earliest).await;
         self.avoid(server);
     }
 

@@ -64,17 +64,6 @@ impl From<Error> for Refused {
     }
 }
 
-/// Reports a mutation that is dropped or fails while its outcome is unknown.
-struct Unanswered<'a, N: Net>(Option<&'a Rpc<N>>);
-
-impl<N: Net> Drop for Unanswered<'_, N> {
-    fn drop(&mut self) {
-        if let Some(rpc) = self.0 {
-            rpc.events.on_outcome_unknown();
-        }
-    }
-}
-
 impl<N: Net> Rpc<N> {
     /// Sends a request in any session, with the default deadline.
     pub(crate) async fn call<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
@@ -138,7 +127,12 @@ impl<N: Net> Rpc<N> {
         let mut ticket = None;
         // The incarnation in which an attempt may have taken effect.
         let mut unknown_in = None;
-        let mut unanswered = Unanswered(None);
+        // A mutation that is dropped or fails while its outcome is unknown is reported.
+        let mut is_unanswered = scopeguard::guard(false, |is_unanswered| {
+            if is_unanswered {
+                self.events.on_outcome_unknown();
+            }
+        });
         loop {
             let (link, incarnation) = self.link(until).await?;
             if matches!(scope, Scope::Session(bound) if bound != incarnation) {
@@ -163,7 +157,7 @@ impl<N: Net> Rpc<N> {
             let Err(error) =
                 self.attempt(link, frame, until.cap(self.env.config.master_deadline), &step).await
             else {
-                unanswered.0 = None;
+                *is_unanswered = false;
                 return Ok(true);
             };
             log::debug!("{:?} request failed: {error}", out.op);
@@ -178,8 +172,13 @@ impl<N: Net> Rpc<N> {
                 }
                 NetError::Deadline | NetError::Closed | NetError::Malformed => unknown_in = Some(incarnation),
             }
-            unanswered.0 = (retries && is_mutation && unknown_in.is_some()).then_some(self);
-            self.after_failure(&error, link)?;
+            *is_unanswered = retries && is_mutation && unknown_in.is_some();
+            match after_master(&error) {
+                MasterNext::Again if error == NetError::Deadline => self.session.suspect_link(),
+                MasterNext::Again => {}
+                MasterNext::NewLink => self.drop_link(link),
+                MasterNext::Fail(refused) => return Err(refused),
+            }
             if !retries {
                 return Ok(false);
             }
@@ -192,26 +191,6 @@ impl<N: Net> Rpc<N> {
             word0: id.map_or(0, |id| id.0),
             word1: id.map_or(0, |_| self.session.lowest_unanswered().0),
             ..sender.to_words()
-        }
-    }
-
-    /// Handles a failed attempt. Returns `Ok` if the request may be retried.
-    fn after_failure(&self, error: &NetError, link: LinkId) -> Result<(), Refused> {
-        match after_master(error) {
-            MasterNext::Again => {
-                if *error == NetError::Deadline {
-                    self.session.suspect_link();
-                }
-                Ok(())
-            }
-            MasterNext::NewLink | MasterNext::NoSession => {
-                self.drop_link(link);
-                Ok(())
-            }
-            MasterNext::Groups => Err(Refused::Groups),
-            MasterNext::OldEpoch => Err(Refused::OldEpoch),
-            MasterNext::WritesLost => Err(Refused::WritesLost),
-            MasterNext::Fail(error) => Err(Refused::Final(error)),
         }
     }
 
@@ -252,7 +231,7 @@ impl<N: Net> Rpc<N> {
         make: impl Fn(Creds) -> R + Send,
         step: impl FnOnce(Reply<R::Reply>) -> T + Clone + Send + 'static,
     ) -> Result<T> {
-        let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
+        let creds = caller.creds();
         let checked = self.env.is_kernel_checked();
         let now = self.env.now();
         if self.grouped.lock().get(&caller.uid).is_none_or(|since| now.ms_since(*since) >= GROUPED_MS) {

@@ -8,6 +8,7 @@ use dfs_proto::status::Status;
 use crate::error::Error;
 use crate::net::NetError;
 use crate::rng::Rng;
+use crate::rpc::Refused;
 
 /// The first delays between attempts, in milliseconds. They are short, because a recall or a recovery after a proof of
 /// death takes tens of milliseconds.
@@ -42,18 +43,10 @@ impl Backoff {
 pub(crate) enum MasterNext {
     /// Wait and send again on the same link.
     Again,
-    /// Retry on a new link.
+    /// Retry on a new link, which also replaces a session that has ended.
     NewLink,
-    /// The session has ended.
-    NoSession,
-    /// The caller's groups are needed.
-    Groups,
-    /// The error is final.
-    Fail(Error),
-    /// The writes were made under an older truncation epoch.
-    OldEpoch,
-    /// A recovery lost the writes that are to be synced.
-    WritesLost,
+    /// The caller gets this result.
+    Fail(Refused),
 }
 
 /// Classifies a failed request to the master.
@@ -65,13 +58,12 @@ pub(crate) fn after_master(error: &NetError) -> MasterNext {
     };
     match status {
         passing if passing.passes() => MasterNext::Again,
-        Status::NotLeader | Status::Disconnected | Status::NoHello => MasterNext::NewLink,
-        Status::NoSession => MasterNext::NoSession,
-        Status::NeedGroups => MasterNext::Groups,
-        Status::OldEpoch => MasterNext::OldEpoch,
-        Status::Lost => MasterNext::WritesLost,
-        CROSS_EXPORT => MasterNext::Fail(Error::CROSS_EXPORT),
-        other => MasterNext::Fail(Error::from_status(other)),
+        Status::NotLeader | Status::Disconnected | Status::NoHello | Status::NoSession => MasterNext::NewLink,
+        Status::NeedGroups => MasterNext::Fail(Refused::Groups),
+        Status::OldEpoch => MasterNext::Fail(Refused::OldEpoch),
+        Status::Lost => MasterNext::Fail(Refused::WritesLost),
+        CROSS_EXPORT => MasterNext::Fail(Error::CROSS_EXPORT.into()),
+        other => MasterNext::Fail(Error::from_status(other).into()),
     }
 }
 
@@ -144,7 +136,7 @@ mod tests {
             let error = NetError::Status(*status, String::new());
             let code = u16::from(*status);
             if (1..100).contains(&code) {
-                assert_eq!(after_master(&error), MasterNext::Fail(Error::from_status(*status)));
+                assert_eq!(after_master(&error), MasterNext::Fail(Error::from_status(*status).into()));
             }
         }
         assert_eq!(after_master(&NetError::Closed), MasterNext::NewLink);

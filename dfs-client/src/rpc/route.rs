@@ -105,10 +105,8 @@ impl Routes {
 
     /// Records a request that failed or timed out.
     pub(crate) fn failed(&mut self, server: ServerNum, now: Micros) {
-        let seen = self.servers.entry(server).or_default();
-        seen.in_flight = seen.in_flight.saturating_sub(1);
-        seen.add_sample(FAILURE_US, now);
-        seen.failed = Some(now);
+        self.dropped(server);
+        self.unresponsive(server, now);
     }
 
     pub(crate) fn has_failed_lately(&self, server: ServerNum, now: Micros) -> bool {

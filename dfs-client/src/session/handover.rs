@@ -12,7 +12,7 @@ impl Session {
     /// without an effect if there is none.
     pub(crate) fn freeze(&self) -> Option<LinkId> {
         let mut link = None;
-        self.view.modify(|view| {
+        self.modify_view(|view| {
             link = view.link.take();
             view.frozen |= link.is_some();
         });
@@ -20,7 +20,7 @@ impl Session {
     }
 
     pub(crate) fn thaw(&self) {
-        self.view.modify(|view| view.frozen = false);
+        self.modify_view(|view| view.frozen = false);
         self.wake.notify_one();
     }
 
@@ -52,7 +52,7 @@ impl Session {
         (facts.chunk_size, facts.lease_ms) = (saved.chunk_size, saved.lease_ms);
         (facts.server_lease_ms, facts.promise_ms) = (saved.server_lease_ms, saved.metadata_lease_ms);
         drop(state);
-        self.view.modify(|view| view.frozen = true);
+        self.modify_view(|view| view.frozen = true);
     }
 
     /// Starts frozen, as the successor of a crashed client whose files have taken the first `handles` numbers.
@@ -61,7 +61,7 @@ impl Session {
         (state.term, state.seen, state.durable) = (log.term, log.seen, log.durable);
         (state.crashed, state.next_handle) = (Some(crashed).filter(|id| *id != NO_SESSION), handles);
         drop(state);
-        self.view.modify(|view| view.frozen = true);
+        self.modify_view(|view| view.frozen = true);
     }
 
     /// Returns the session of a crashed predecessor, until [`Session::crashed_has_ended`].

@@ -1,7 +1,6 @@
 //! Decides which privileges a file loses when its data changes: capabilities, and setuid and setgid bits.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::Attr;
 
 use super::flags::{check_write, parse_flags};
 use crate::net::Net;
@@ -28,15 +27,13 @@ pub async fn prepare_write<N: Net>(
     let summary = Box::pin(client.xattr_summary(&attr)).await?;
     check_write(parse_flags(summary.flags.as_deref())?, appends)?;
     if summary.has_capability {
-        drop_capability(client, &attr).await?;
+        match client.removexattr(attr.ino, CAPABILITY, client.privileged_caller(&attr)).await {
+            // A concurrent write may have removed it first.
+            Err(Error::NoData) => {}
+            removed => removed?,
+        }
     }
     Ok(Some(attr))
-}
-
-async fn drop_capability<N: Net>(client: &Client<N>, attr: &Attr) -> Result<()> {
-    let dropped = client.removexattr(attr.ino, CAPABILITY, client.privileged_caller(attr)).await;
-    // A concurrent write may have removed it first.
-    if dropped == Err(Error::NoData) { Ok(()) } else { dropped }
 }
 
 /// Returns the mode after an unprivileged write. `belongs`: the writer is in the file's group, and may therefore keep a

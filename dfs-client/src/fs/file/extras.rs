@@ -118,11 +118,8 @@ impl File {
         }
         let available = len.min(from.handle.known_size().saturating_sub(source_offset));
         let overlaps = from.handle.ino() == to.handle.ino() && offset.abs_diff(source_offset) < available;
-        if overlaps || offset.max(source_offset) > FILE_SIZE_MAX {
-            Err(Error::Invalid.into())
-        } else {
-            Ok(())
-        }
+        let is_invalid = overlaps || offset.max(source_offset) > FILE_SIZE_MAX;
+        if is_invalid { Err(Error::Invalid.into()) } else { Ok(()) }
     }
 
     /// Returns the chunks that overlap `len` bytes at `offset`, with their servers. The list ends with the file, or after

@@ -96,20 +96,16 @@ impl File {
             return Poll::Ready(Ok(()));
         }
         self.stream.discard_outdated(*turn);
-        let cached = if self.stream.read.is_none() {
-            self.open.try_read(turn.position, buf.remaining())
+        let data = if self.stream.read.is_none()
+            && let Some(cached) = self.open.try_read(turn.position, buf.remaining())
+        {
+            cached?
         } else {
-            None
-        };
-        let data = match cached {
-            Some(data) => data?,
-            None => {
-                if self.stream.read.is_none() {
-                    let read = Arc::clone(&self.open).read(turn.position, buf.remaining());
-                    self.stream.read = Some(self.open.view.start_task(read)?);
-                }
-                ready!(poll_task(&mut self.stream.read, cx))?
+            if self.stream.read.is_none() {
+                let read = Arc::clone(&self.open).read(turn.position, buf.remaining());
+                self.stream.read = Some(self.open.view.start_task(read)?);
             }
+            ready!(poll_task(&mut self.stream.read, cx))?
         };
         // A resumed read may have been started for a larger buffer.
         let len = data.len().min(buf.remaining());
@@ -198,9 +194,8 @@ impl AsyncSeek for File {
     fn start_seek(self: Pin<&mut Self>, position: SeekFrom) -> io::Result<()> {
         let file = self.get_mut();
         if file.stream.seek.is_some() {
-            return Err(
-                file.error("seek in")(Cause::Other(libc::EBUSY, "another seek is in progress")).into()
-            );
+            let busy = Cause::Other(libc::EBUSY, "another seek is in progress");
+            return Err(file.error("seek in")(busy).into());
         }
         file.stream.seek = Some(position);
         Ok(())

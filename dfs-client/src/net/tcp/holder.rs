@@ -47,10 +47,6 @@ impl Holder {
         *self.0.lock() = held;
     }
 
-    pub(super) fn is_set(&self) -> bool {
-        self.0.lock().is_some()
-    }
-
     pub(super) fn export(&self) -> Export {
         self.0.lock().map(|(_, export)| export).unwrap_or_default()
     }

@@ -38,7 +38,7 @@ enum Order {
 const ORDERS: [Order; 3] = [Order::Listed, Order::Number, Order::Name];
 
 /// The regular files of a directory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Listing {
     dir: Ino,
     files: Vec<(Ino, Name)>,
@@ -60,10 +60,6 @@ struct Sorted {
 }
 
 impl Listing {
-    fn new(dir: Ino) -> Listing {
-        Listing { dir, files: Vec::new(), sorted: None, last: None, predicted: (Order::default(), 0) }
-    }
-
     /// Returns the files in listed order, and their other orders.
     fn sorted(&mut self) -> (&[(Ino, Name)], &Sorted) {
         let files = &self.files;
@@ -133,7 +129,7 @@ impl Reader {
     pub(crate) fn listed(&mut self, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) -> Vec<Ino> {
         let known = self.listings.iter().position(|listing| listing.dir == dir);
         let known = known.and_then(|at| self.listings.remove(at)).filter(|_| !starts);
-        let mut listing = known.unwrap_or_else(|| Listing::new(dir));
+        let mut listing = known.unwrap_or_else(|| Listing { dir, ..Listing::default() });
         let capacity = FILES_MAX - listing.files.len();
         let files = entries.iter().filter(|entry| entry.kind == FileKind::File).take(capacity);
         listing.files.extend(files.map(|entry| (entry.ino, entry.name.clone())));

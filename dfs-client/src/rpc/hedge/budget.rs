@@ -34,7 +34,7 @@ const MEDIAN_AFTER: u32 = 8;
 const UNKNOWN_US: u64 = 100_000;
 
 /// The read latency histograms and the hedge budget.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Hedges {
     hedging: Hedging,
     classes: [Times; CLASSES],
@@ -56,7 +56,7 @@ struct Times {
 
 impl Hedges {
     pub(crate) fn new(hedging: Hedging) -> Hedges {
-        Hedges { hedging, classes: Default::default(), credit: 0, coded_debt: 0 }
+        Hedges { hedging, ..Hedges::default() }
     }
 
     /// Records the start of a read that another member could serve. Returns its hedge threshold, or `None` until there
@@ -68,13 +68,9 @@ impl Hedges {
 
     /// Takes one hedge from the budget, if there is one. Call it only when the hedge will be sent.
     pub(crate) fn take(&mut self) -> bool {
-        match self.credit.checked_sub(self.hedging.one_in) {
-            Some(left) => {
-                self.credit = left;
-                true
-            }
-            None => false,
-        }
+        let Some(left) = self.credit.checked_sub(self.hedging.one_in) else { return false };
+        self.credit = left;
+        true
     }
 
     /// Records the start of a read of a fragment. Returns the delay after which it is also reconstructed.
