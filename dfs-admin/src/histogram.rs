@@ -12,7 +12,7 @@ const LAST_LOG: usize = 25;
 const BOUNDS: usize = LAST_LOG - FIRST_LOG + 1;
 
 /// Latencies by bucket. The last bucket is unbounded.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Histogram {
     buckets: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
@@ -57,12 +57,6 @@ pub(crate) struct Snapshot {
     pub(crate) buckets: Vec<(f64, u64)>,
     pub(crate) count: u64,
     pub(crate) sum_s: f64,
-}
-
-impl Default for Histogram {
-    fn default() -> Histogram {
-        Histogram::new()
-    }
 }
 
 impl Histogram {

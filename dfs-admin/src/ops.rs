@@ -10,26 +10,20 @@ const CODES: usize = 256;
 
 /// A histogram and a failure count for each operation, indexed by its code.
 #[derive(Debug)]
-pub struct OpTimes {
-    times: Box<[Histogram]>,
-    failed: Box<[Count]>,
-}
+pub struct OpTimes(Box<[(Histogram, Count)]>);
 
 impl Default for OpTimes {
     fn default() -> OpTimes {
-        let times = (0..CODES).map(|_| Histogram::new()).collect();
-        OpTimes { times, failed: (0..CODES).map(|_| Count::new()).collect() }
+        OpTimes((0..CODES).map(|_| Default::default()).collect())
     }
 }
 
 impl OpTimes {
     /// Records a completed operation with its latency in microseconds and its outcome.
     pub fn record(&self, op: Op, us: u64, ok: bool) {
-        let at = usize::from(op.code());
-        if let Some(times) = self.times.get(at) {
-            times.took_us(us);
-        }
-        if let Some(failed) = self.failed.get(at).filter(|_| !ok) {
+        let Some((times, failed)) = self.0.get(usize::from(op.code())) else { return };
+        times.took_us(us);
+        if !ok {
             failed.add(1);
         }
     }
@@ -37,16 +31,15 @@ impl OpTimes {
     /// Returns the bucket counts of all operations together.
     #[must_use]
     pub fn tally(&self) -> Tally {
-        self.times.iter().fold(Histogram::new().tally(), |all, times| all.and(&times.tally()))
+        self.0.iter().fold(Histogram::new().tally(), |all, (times, _)| all.and(&times.tally()))
     }
 
     /// Returns each operation that has completed at least once, with its histogram and failure count.
     pub fn seen(&self) -> impl Iterator<Item = (Op, &Histogram, u64)> {
-        let all = Op::ALL.iter().filter_map(|op| {
-            let at = usize::from(op.code());
-            Some((*op, self.times.get(at)?, self.failed.get(at)?.get()))
-        });
-        all.filter(|(_, times, _)| times.count() > 0)
+        Op::ALL.iter().filter_map(|op| {
+            let (times, failed) = self.0.get(usize::from(op.code()))?;
+            (times.count() > 0).then(|| (*op, times, failed.get()))
+        })
     }
 }
 

@@ -45,12 +45,9 @@ impl DaemonRuntime {
             });
             task.await.map_err(|ended| format!("the daemon did not reply: {ended}"))?
         };
-        let hangs = |_elapsed| {
-            format!(
-                "the daemon did not reply within {} s: it hangs or its host is overloaded",
-                LIMIT.as_secs()
-            )
-        };
+        let limit = LIMIT.as_secs();
+        let hangs =
+            |_| format!("the daemon did not reply within {limit} s: it hangs or its host is overloaded");
         tokio::time::timeout(LIMIT, pending).await.map_err(hangs)?
     }
 }

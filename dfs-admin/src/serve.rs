@@ -204,11 +204,8 @@ async fn metrics(State(state): State<DaemonState>, Extension(caller): Extension<
     if let Err(denied) = caller.check_metrics() {
         return denied.as_text();
     }
-    let text = match state.runtime.call(state.daemon.metrics()).await {
-        Ok(metrics) => page::text(metrics).map_err(|error| error.to_string()),
-        Err(why) => Err(why),
-    };
-    match text {
+    let metrics = state.runtime.call(state.daemon.metrics()).await;
+    match metrics.and_then(|metrics| page::text(metrics).map_err(|error| error.to_string())) {
         Ok(text) => ([(CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text).into_response(),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))).into_response(),
     }

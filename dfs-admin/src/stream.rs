@@ -2,11 +2,11 @@
 //!
 //! The limits apply above TLS, so its own messages do not keep a connection alive.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use std::{fmt, io};
 
 use dfs_proto::conn::{Activity, Admission};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
@@ -71,12 +71,6 @@ impl Limited {
         }
         self.expiry = None;
         Err(io::ErrorKind::TimedOut.into())
-    }
-}
-
-impl fmt::Debug for Limited {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.connection.fmt(f)
     }
 }
 

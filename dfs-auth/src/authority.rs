@@ -18,12 +18,8 @@ impl Authority {
     pub fn create(cluster: ClusterId) -> io::Result<Authority> {
         let key = PrivateKey::generate().map_err(io::Error::other)?;
         let root = root_params(cluster).self_signed(&signer(&key)?).map_err(io::Error::other)?;
-        Ok(Authority(AuthorityKey {
-            cluster,
-            root: Blob(root.der().to_vec()),
-            key,
-            former_seeds: Vec::new(),
-        }))
+        let root = Blob(root.der().to_vec());
+        Ok(Authority(AuthorityKey { cluster, root, key, former_seeds: Vec::new() }))
     }
 
     #[must_use]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use dfs_proto::conn::{CredentialStore, Keyring};
@@ -27,10 +27,8 @@ impl CredentialFile {
     /// Resolves a relative path at once, because daemons change their working directory.
     #[must_use]
     pub fn new(path: &Path) -> CredentialFile {
-        CredentialFile {
-            path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
-            is_default: false,
-        }
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        CredentialFile { path, is_default: false }
     }
 
     pub(crate) fn at_default(path: &Path) -> CredentialFile {
@@ -57,10 +55,7 @@ pub fn keyring(option: Option<&Path>, default: &Path) -> io::Result<Keyring> {
                 "{file}: it does not exist; create it with `dfs join`, or use `--credential none` for an open cluster"
             );
             let keyring = Keyring::open(file)?;
-            keyring
-                .identity()
-                .map(|_| keyring)
-                .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, missing))
+            keyring.identity().map(|_| keyring).ok_or_else(|| io::Error::new(ErrorKind::NotFound, missing))
         }
         None => Keyring::open(CredentialFile::at_default(default)),
     }
@@ -68,16 +63,9 @@ pub fn keyring(option: Option<&Path>, default: &Path) -> io::Result<Keyring> {
 
 impl CredentialStore for CredentialFile {
     fn load(&self) -> io::Result<Option<Credential>> {
+        let is_hidden = |kind| matches!(kind, ErrorKind::PermissionDenied | ErrorKind::NotADirectory);
         match secret_file::read_json(&self.path, "credential") {
-            Err(error)
-                if self.is_default
-                    && matches!(
-                        error.kind(),
-                        io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory
-                    ) =>
-            {
-                Ok(None)
-            }
+            Err(error) if self.is_default && is_hidden(error.kind()) => Ok(None),
             other => other,
         }
     }

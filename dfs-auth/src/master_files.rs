@@ -94,24 +94,16 @@ impl MasterFiles {
         let Provision { mode, replace, host, masters } = options;
         let new_id =
             || random_bytes().map(|bytes| PrincipalId(u64::from_le_bytes(bytes))).map_err(io::Error::other);
-        let bootstrap = Bootstrap {
-            authority: authority.fingerprint(),
-            mode,
-            replace,
-            master: new_id()?,
-            admin: new_id()?,
-            host,
-        };
+        let (master, admin) = (new_id()?, new_id()?);
+        let bootstrap = Bootstrap { authority: authority.fingerprint(), mode, replace, master, admin, host };
         let issue = |role, principal| {
-            authority.issue(
-                &Identity { cluster: authority.0.cluster, role, principal, generation: 1 },
-                masters.clone(),
-            )
+            let identity = Identity { cluster: authority.0.cluster, role, principal, generation: 1 };
+            authority.issue(&identity, masters.clone())
         };
         self.save_authority(authority)?;
-        save(&self.admin_credential(), &issue(PrincipalRole::Admin, bootstrap.admin)?)?;
+        save(&self.admin_credential(), &issue(PrincipalRole::Admin, admin)?)?;
         save(&self.bootstrap(), &bootstrap)?;
-        self.save_credential(&issue(PrincipalRole::Master, bootstrap.master)?)?;
+        self.save_credential(&issue(PrincipalRole::Master, master)?)?;
         Ok(bootstrap)
     }
 }

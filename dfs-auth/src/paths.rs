@@ -40,9 +40,8 @@ pub fn chunk_server_state() -> PathBuf {
 
 fn user_dir() -> PathBuf {
     let state = absolute_var("XDG_STATE_HOME").or_else(|| Some(absolute_var("HOME")?.join(".local/state")));
-    state
-        .filter(|_| !rustix::process::geteuid().is_root())
-        .map_or_else(|| SYSTEM.into(), |dir| dir.join("dfs"))
+    let is_root = rustix::process::geteuid().is_root();
+    state.filter(|_| !is_root).map_or_else(|| SYSTEM.into(), |dir| dir.join("dfs"))
 }
 
 fn absolute_var(name: &str) -> Option<PathBuf> {

@@ -41,10 +41,8 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = parent(path);
     create_dir(dir)?;
-    let mut file = tempfile::Builder::new()
-        .suffix(".tmp")
-        .permissions(Permissions::from_mode(0o600))
-        .tempfile_in(dir)?;
+    let private = Permissions::from_mode(0o600);
+    let mut file = tempfile::Builder::new().suffix(".tmp").permissions(private).tempfile_in(dir)?;
     // In a shared directory, anybody could have created the old file.
     let keeps_owner = path.exists() && dir.metadata()?.mode() & 0o022 == 0;
     inherit_owner(file.as_file(), if keeps_owner { path } else { dir })?;

@@ -172,10 +172,8 @@ impl Index {
 
     /// Returns the segment to evict next: a sparse one, or else the least recently used.
     pub(crate) fn victim(&self) -> Option<u64> {
-        self.segments
-            .iter()
-            .min_by_key(|(_, segment)| (!segment.is_sparse(), segment.used))
-            .map(|(number, _)| *number)
+        let victim = self.segments.iter().min_by_key(|(_, segment)| (!segment.is_sparse(), segment.used));
+        victim.map(|(number, _)| *number)
     }
 }
 

@@ -50,11 +50,8 @@ impl<D: Disk> Reader<D> {
                 continue;
             }
             // Opened for each read, so that the store holds few descriptors, and none that keeps a deleted file's space.
-            match self
-                .disk
-                .open(&data_file(record.segment), Open::Existing)
-                .and_then(|file| read_part(&file, entry, from..to))
-            {
+            let file = self.disk.open(&data_file(record.segment), Open::Existing);
+            match file.and_then(|file| read_part(&file, entry, from..to)) {
                 Ok(part) => parts.push(part),
                 Err(error) => {
                     let mut index = self.index.lock();

@@ -153,17 +153,13 @@ impl<D: Disk> Writer<D> {
         data: &[u8],
         priority: Priority,
     ) -> io::Result<bool> {
-        let len = u32::try_from(data.len())
-            .ok()
-            .filter(|len| *len <= RECORD_MAX && offset.checked_add(*len).is_some());
-        let Some(len) = len else { return Ok(false) };
+        let fits = |len: &u32| *len <= RECORD_MAX && offset.checked_add(*len).is_some();
+        let Some(len) = u32::try_from(data.len()).ok().filter(fits) else { return Ok(false) };
         let key = Key::new(content, offset);
         let gaps = self.index.lock().gaps(key, offset + len);
         self.measure_capacity()?;
-        let (bytes, records) = (
-            record_len(len) + SEGMENT_OVERHEAD + (gaps.len() * (ENTRY_LEN + CHECKSUM_LEN)) as u64,
-            gaps.len() as u64,
-        );
+        let records = gaps.len() as u64;
+        let bytes = record_len(len) + SEGMENT_OVERHEAD + records * (ENTRY_LEN + CHECKSUM_LEN) as u64;
         if records == 0 {
             return Ok(true);
         }
@@ -184,26 +180,18 @@ impl<D: Disk> Writer<D> {
     /// # Errors
     /// The error of a failed call.
     pub fn evict(&mut self, content: ContentId, range: Range) -> io::Result<()> {
-        let records = self
-            .index
-            .lock()
-            .overlapping(Key::new(content, range.offset), range.offset.saturating_add(range.len));
-        let emptied: BTreeSet<u64> = records
-            .iter()
-            .filter(|record| self.index.lock().remove(record))
-            .map(|record| record.segment)
-            .collect();
+        let (start, end) = (Key::new(content, range.offset), range.offset.saturating_add(range.len));
+        let mut records = self.index.lock().overlapping(start, end);
+        let last_of_segment = records.iter().filter(|record| self.index.lock().remove(record));
+        let emptied: BTreeSet<u64> = last_of_segment.map(|record| record.segment).collect();
         self.victim = None;
-        for Record { entry, segment, number } in
-            records.into_iter().filter(|record| !emptied.contains(&record.segment))
-        {
+        records.retain(|record| !emptied.contains(&record.segment));
+        for Record { entry, segment, number } in records {
             let entries = self.disk.open(&index_file(segment), Open::Existing)?;
             entries.write_at(&[IoSlice::new(&[0; ENTRY_LEN])], u64::from(number) * ENTRY_LEN as u64)?;
+            let data = self.disk.open(&data_file(segment), Open::Existing)?;
             // Without hole punching, the bytes stay until their segment is deleted.
-            _ = self
-                .disk
-                .open(&data_file(segment), Open::Existing)?
-                .punch(entry.position.into(), entry.stored_len());
+            _ = data.punch(entry.position.into(), entry.stored_len());
         }
         emptied.into_iter().try_for_each(|segment| self.delete(segment))
     }
@@ -218,11 +206,8 @@ impl<D: Disk> Writer<D> {
     /// Returns the most bytes and records of a segment.
     fn segment_size(&self) -> (u64, u64) {
         let records = (self.limits.memory / RECORD_MEMORY / SEGMENT_PARTS).clamp(1, ENTRIES_MAX.into());
-        (
-            (self.capacity / SEGMENT_PARTS)
-                .clamp(u64::from(RECORD_MAX).min(self.capacity / 8), SEGMENT_BYTES_MAX),
-            records,
-        )
+        let bytes_min = u64::from(RECORD_MAX).min(self.capacity / 8);
+        ((self.capacity / SEGMENT_PARTS).clamp(bytes_min, SEGMENT_BYTES_MAX), records)
     }
 
     fn has_room(&self, bytes: u64, records: u64) -> bool {
@@ -241,10 +226,8 @@ impl<D: Disk> Writer<D> {
         // The search visits every segment, so its result is reused until that segment is used.
         let is_unused =
             |(number, used): &(u64, u64)| index.segment(*number).is_some_and(|segment| segment.used == *used);
-        self.victim = self
-            .victim
-            .filter(is_unused)
-            .or_else(|| index.victim().and_then(|number| Some((number, index.segment(number)?.used))));
+        let search = || index.victim().and_then(|number| Some((number, index.segment(number)?.used)));
+        self.victim = self.victim.filter(is_unused).or_else(search);
         let Some((number, used)) = self.victim else { return true };
         index.segment(number).is_some_and(|segment| segment.is_sparse())
             || self.admission.admits(miss, index.usage().records, index.tick(), used)
@@ -266,11 +249,8 @@ impl<D: Disk> Writer<D> {
         // A segment that cannot be deleted is left behind, or every later eviction would fail on it too.
         self.index.lock().remove_segment(segment);
         let removals = [index_file(segment), data_file(segment)].map(|file| self.disk.remove(&file));
-        removals
-            .into_iter()
-            .filter_map(Result::err)
-            .find(|error| error.kind() != io::ErrorKind::NotFound)
-            .map_or(Ok(()), Err)
+        let mut errors = removals.into_iter().filter_map(Result::err);
+        errors.find(|error| error.kind() != io::ErrorKind::NotFound).map_or(Ok(()), Err)
     }
 
     /// Returns the segment for the next record.
@@ -305,13 +285,11 @@ impl<D: Disk> Writer<D> {
         let entry = Entry { key, len: u32::try_from(data.len()).map_err(io::Error::other)?, position };
         self.index.lock().grow(active.number, entry.footprint());
         if position != ZEROS {
-            active
-                .data
-                .write_at(&[IoSlice::new(&key.checksums(0, data)), IoSlice::new(data)], position.into())?;
+            let checksums = key.checksums(0, data);
+            active.data.write_at(&[IoSlice::new(&checksums), IoSlice::new(data)], position.into())?;
         }
-        active
-            .entries
-            .write_at(&[IoSlice::new(&entry.encode())], u64::from(active.count) * ENTRY_LEN as u64)?;
+        let entry_at = u64::from(active.count) * ENTRY_LEN as u64;
+        active.entries.write_at(&[IoSlice::new(&entry.encode())], entry_at)?;
         self.index.lock().insert(Record { entry, segment: active.number, number: active.count });
         let len = u32::try_from(u64::from(active.len) + entry.stored_len()).map_err(io::Error::other)?;
         self.active = Some(Active { len, count: active.count + 1, ..active });

@@ -52,9 +52,8 @@ impl Access {
         let AccessType::Mount(mount) =
             capability.access_type.as_ref().ok_or(Refusal::Incomplete("access type"))?
         else {
-            return Err(Refusal::Unsupported(
-                "dfs has no block volumes; use volumeMode Filesystem".to_owned(),
-            ));
+            let why = "dfs has no block volumes; use volumeMode Filesystem";
+            return Err(Refusal::Unsupported(why.to_owned()));
         };
         if !matches!(mount.fs_type.as_str(), "" | "dfs" | "fuse.dfs") {
             let why = format!("the filesystem type {:?} is not supported; use dfs or none", mount.fs_type);

@@ -101,12 +101,9 @@ impl controller_server::Controller for Controller {
         request: Request<csi::DeleteVolumeRequest>,
     ) -> Reply<csi::DeleteVolumeResponse> {
         let id = VolumeId::parse(&request.get_ref().volume_id)?;
-        self.change(
-            "delete",
-            &[id.to_string()],
-            |cluster| async move { volumes::delete(&cluster, &id).await },
-        )
-        .await?;
+        let objects = [id.to_string()];
+        self.change("delete", &objects, |cluster| async move { volumes::delete(&cluster, &id).await })
+            .await?;
         Ok(Response::new(csi::DeleteVolumeResponse {}))
     }
 
@@ -122,10 +119,8 @@ impl controller_server::Controller for Controller {
         let expand =
             move |cluster: Arc<Cluster>| async move { volumes::expand(&cluster, &id, capacity).await };
         let capacity_bytes = signed(self.change("expand", &objects, expand).await?.unwrap_or(wanted));
-        Ok(Response::new(csi::ControllerExpandVolumeResponse {
-            capacity_bytes,
-            node_expansion_required: false,
-        }))
+        let reply = csi::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: false };
+        Ok(Response::new(reply))
     }
 
     async fn validate_volume_capabilities(
@@ -156,10 +151,8 @@ impl controller_server::Controller for Controller {
         }
         let confirmed =
             objection.is_none().then_some(Confirmed { volume_context, volume_capabilities, parameters });
-        Ok(Response::new(csi::ValidateVolumeCapabilitiesResponse {
-            confirmed,
-            message: objection.unwrap_or_default(),
-        }))
+        let message = objection.unwrap_or_default();
+        Ok(Response::new(csi::ValidateVolumeCapabilitiesResponse { confirmed, message }))
     }
 
     async fn create_snapshot(
@@ -169,9 +162,8 @@ impl controller_server::Controller for Controller {
         let request = request.into_inner();
         let (name, volume) = (layout::file_name(&request.name)?, VolumeId::parse(&request.source_volume_id)?);
         if let Some((key, _)) = specification::own_parameters(&request.parameters).next() {
-            return Err(Status::invalid_argument(format!(
-                "unknown parameter {key:?}; a snapshot class has none"
-            )));
+            let why = format!("unknown parameter {key:?}; a snapshot class has none");
+            return Err(Status::invalid_argument(why));
         }
         let objects = [format!("snapshot {name}"), volume.to_string()];
         let create = |cluster: Arc<Cluster>| async move { snapshots::create(&cluster, &volume, &name).await };

@@ -38,10 +38,7 @@ impl identity_server::Identity for Identity {
     }
 
     async fn probe(&self, _: Request<csi::ProbeRequest>) -> Reply<csi::ProbeResponse> {
-        let value = match &self.connector {
-            Some(connector) => connector.is_ready()?,
-            None => true,
-        };
+        let value = self.connector.as_ref().map_or(Ok(true), |connector| connector.is_ready())?;
         Ok(Response::new(csi::ProbeResponse { ready: Some(csi::BoolValue { value }) }))
     }
 }

@@ -152,7 +152,7 @@ impl node_server::Node for Node {
         let absent = Status::not_found(format!("no dfs volume is published at {volume_path:?}"));
         let Ok(path) = self.target_path(&volume_path) else { return Err(absent) };
         let find = move || Target::open(&path)?.map_or(Ok(None), |target| target.mounted());
-        let mounted = blocking(find).await?.filter(table::Mount::is_dfs).ok_or(absent)?;
+        let mounted = blocking(find).await?.filter(|mount| mount.entry.is_dfs()).ok_or(absent)?;
         let (usage, abnormal, message) = match self.prober.run(move || health::usage(&mounted.fd)).await {
             Ok(usage) => (usage, false, "the volume responds".to_owned()),
             Err(error) => (Vec::new(), true, error.message().to_owned()),

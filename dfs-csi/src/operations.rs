@@ -40,11 +40,8 @@ impl Operations {
         let action = format!("{verb} {}", objects[0]);
         let claim = |object: &String| self.objects.claim(object).ok_or_else(|| self.pending(&action, object));
         let claims = objects.iter().map(claim).collect::<Result<Vec<_>>>()?;
-        let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
-            Status::unavailable(format!(
-                "cannot {action}: {OPERATIONS_MAX} operations are running; try again"
-            ))
-        })?;
+        let busy = |_| format!("cannot {action}: {OPERATIONS_MAX} operations are running; try again");
+        let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(busy).map_err(Status::unavailable)?;
         let (failures, label, work) = (Arc::clone(&self.failures), action.clone(), Box::pin(work));
         let task = tokio::spawn(async move {
             let _held = (claims, slot);

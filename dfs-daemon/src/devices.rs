@@ -7,11 +7,6 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
-use rustix::ioctl::{Opcode, Updater, opcode};
-
-/// `struct btrfs_ioctl_fs_info_args`, whose bytes 16 to 31 are the filesystem's UUID.
-type BtrfsInfo = [u8; 1024];
-const BTRFS_IOC_FS_INFO: Opcode = opcode::read::<BtrfsInfo>(0x94, 31);
 
 /// Returns the sysfs directories of the devices that hold `path`, or of `path` itself if it is a block device. For a partition,
 /// that is the directory of its whole disk, which has `queue` and `slaves`.
@@ -40,14 +35,7 @@ fn btrfs_members(dir: &Path) -> Option<Vec<PathBuf>> {
     if rustix::fs::statfs(dir).ok()?.f_type != libc::BTRFS_SUPER_MAGIC {
         return None;
     }
-    let (dir, mut info) = (File::open(dir).ok()?, [0; _]);
-    // SAFETY: on btrfs the opcode reads and writes a `BtrfsInfo`, and any bytes are a valid value of that type.
-    unsafe { rustix::ioctl::ioctl(&dir, Updater::<BTRFS_IOC_FS_INFO, BtrfsInfo>::new(&mut info)) }.ok()?;
-    let mut uuid = format!("{:032x}", u128::from_be_bytes(*info[16..].first_chunk()?));
-    for at in [20, 16, 12, 8] {
-        uuid.insert(at, '-');
-    }
-    linked_in(format!("/sys/fs/btrfs/{uuid}/devices").as_ref())
+    linked_in(&dfs_disk::real::btrfs_sysfs_dir(File::open(dir).ok()?)?.join("devices"))
 }
 
 fn linked_in(dir: &Path) -> Option<Vec<PathBuf>> {

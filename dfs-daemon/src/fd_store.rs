@@ -153,14 +153,8 @@ pub fn send(stream: &UnixStream, kind: u8, fds: &[BorrowedFd<'_>]) -> io::Result
 pub fn receive(stream: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let (mut ancillary, mut kind) = (RecvAncillaryBuffer::new(&mut space), [0]);
-    let receive = || {
-        rustix::net::recvmsg(
-            stream,
-            &mut [IoSliceMut::new(&mut kind)],
-            &mut ancillary,
-            RecvFlags::CMSG_CLOEXEC,
-        )
-    };
+    let flags = RecvFlags::CMSG_CLOEXEC;
+    let receive = || rustix::net::recvmsg(stream, &mut [IoSliceMut::new(&mut kind)], &mut ancillary, flags);
     if rustix::io::retry_on_intr(receive)?.bytes == 0 {
         return Ok(None);
     }

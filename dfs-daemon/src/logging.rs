@@ -90,11 +90,8 @@ pub fn start(target: &Target, filter: &str) -> Result<(), LoggingError> {
     let filter = parse(fixed.as_deref().unwrap_or(filter)).map_err(LoggingError::Filter)?;
     let level = filter.filter();
     let switchable = Switchable { inner: RwLock::new(inner(target)?), filter: RwLock::new(filter), fixed };
-    if LOGGER.set(switchable).is_err() {
-        return Err(LoggingError::Twice);
-    }
-    let logger = LOGGER.get().ok_or(LoggingError::Twice)?;
-    log::set_logger(logger).map_err(|_| LoggingError::Twice)?;
+    LOGGER.set(switchable).map_err(|_| LoggingError::Twice)?;
+    log::set_logger(LOGGER.wait()).map_err(|_| LoggingError::Twice)?;
     log::set_max_level(level);
     Ok(())
 }
@@ -158,22 +155,18 @@ fn inner(target: &Target) -> Result<Logger, LoggingError> {
     let mut builder = Builder::new();
     builder.filter_level(LevelFilter::Trace);
     match target {
-        Target::Stderr if leads_to_journal() => {
-            builder.format(with_level);
-        }
-        Target::Stderr => {
-            builder.format_timestamp(Some(TimestampPrecision::Millis)).format_key_values(fields);
-        }
+        Target::Stderr => {}
         Target::File(path) => {
             let file = File::options().create(true).append(true).open(path);
             let file = file.map_err(|source| LoggingError::File { path: path.clone(), source })?;
-            builder.format_timestamp(Some(TimestampPrecision::Millis)).format_key_values(fields);
             builder.target(env_logger::Target::Pipe(Box::new(file)));
         }
-        Target::Syslog(name) => {
-            builder.format(with_level);
-            builder.target(env_logger::Target::Pipe(Box::new(syslog::Syslog::open(name))));
-        }
+        Target::Syslog(name) => _ = builder.target(env_logger::Target::Pipe(Box::new(syslog::open(name)))),
+    }
+    if matches!(target, Target::Syslog(_)) || *target == Target::Stderr && leads_to_journal() {
+        builder.format(with_level);
+    } else {
+        builder.format_timestamp(Some(TimestampPrecision::Millis)).format_key_values(fields);
     }
     Ok(builder.build())
 }
@@ -215,12 +208,9 @@ impl<'kvs> VisitSource<'kvs> for Fields<'_> {
         let value = value.to_string();
         // Quote any other value, so that a parser can find the next field.
         let is_word = !value.is_empty() && !value.contains([' ', '"', '=']) && printable(&value) == value;
-        if is_word {
-            write!(self.0, " {key}={value}")?
-        } else {
-            write!(self.0, " {key}={value:?}")?
-        }
-        Ok(())
+        let written =
+            if is_word { write!(self.0, " {key}={value}") } else { write!(self.0, " {key}={value:?}") };
+        Ok(written?)
     }
 }
 

@@ -52,13 +52,11 @@ static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
             }
         }
     };
-    match std::thread::Builder::new().name("sd-notify".into()).spawn(sending) {
-        Ok(_) => Some(queue),
-        Err(error) => {
-            log::error!("service manager notifications are disabled: cannot start a thread: {error}");
-            None
-        }
+    if let Err(error) = std::thread::Builder::new().name("sd-notify".into()).spawn(sending) {
+        log::error!("service manager notifications are disabled: cannot start a thread: {error}");
+        return None;
     }
+    Some(queue)
 });
 
 /// Queues a message. The returned channel disconnects once the message is sent or dropped.
@@ -194,9 +192,8 @@ fn extend_timeout(steps: &Mutex<Steps>, stop: &Receiver<()>) {
                 send(&[NotifyState::ExtendTimeoutUsec(more)]);
             }
         }
-        match stop.recv_timeout(EXTEND_EVERY) {
-            Err(RecvTimeoutError::Timeout) => {}
-            Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
+        if stop.recv_timeout(EXTEND_EVERY) != Err(RecvTimeoutError::Timeout) {
+            return;
         }
     }
 }

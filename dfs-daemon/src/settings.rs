@@ -7,7 +7,7 @@
 mod file;
 mod print;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ impl SettingsError {
 }
 
 /// The source of a program's options, for reloading them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Settings<T> {
     argv: Vec<OsString>,
     sub: Option<&'static str>,
@@ -79,19 +79,6 @@ pub struct Settings<T> {
     /// The keys of the options that were set at startup.
     given: Vec<String>,
     of: PhantomData<fn() -> T>,
-}
-
-// A derived implementation would require `T: Clone`.
-impl<T> Clone for Settings<T> {
-    fn clone(&self) -> Settings<T> {
-        Settings {
-            argv: self.argv.clone(),
-            path: self.path.clone(),
-            in_effect: self.in_effect.clone(),
-            given: self.given.clone(),
-            ..*self
-        }
-    }
 }
 
 /// The parsed options and their source.
@@ -148,19 +135,13 @@ impl<T: Parser> Settings<T> {
     /// As [`Settings::read`]. The options in effect stay unchanged.
     pub(crate) fn read_again(&self) -> Result<(T, Vec<Change>), SettingsError> {
         let again = Settings::<T>::read(self.argv.clone(), self.sub)?;
-        let none = String::from("unset");
-        let keys = self.in_effect.keys().chain(again.settings.in_effect.keys());
-        let mut changes: Vec<Change> = keys
-            .map(|key| Change {
-                key: key.clone(),
-                from: self.in_effect.get(key).unwrap_or(&none).clone(),
-                to: again.settings.in_effect.get(key).unwrap_or(&none).clone(),
-            })
-            .filter(|change| change.from != change.to)
-            .collect();
-        changes.sort_by(|a, b| a.key.cmp(&b.key));
-        changes.dedup();
-        Ok((again.args, changes))
+        let (old, new) = (&self.in_effect, &again.settings.in_effect);
+        let change = |key: &String| {
+            let [from, to] = [old, new].map(|all| all.get(key).map_or("unset", String::as_str).to_owned());
+            (from != to).then(|| Change { key: key.clone(), from, to })
+        };
+        let keys: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+        Ok((again.args, keys.into_iter().filter_map(change).collect()))
     }
 
     /// Records that the process has applied this change.
@@ -194,11 +175,8 @@ fn parse<T: Parser>(
 
 /// Returns the matches of the subcommand, if it is the one that was typed.
 fn chosen<'a>(matches: &'a ArgMatches, sub: Option<&str>) -> Option<&'a ArgMatches> {
-    match (sub, matches.subcommand()) {
-        (None, _) => Some(matches),
-        (Some(sub), Some((name, matches))) if name == sub => Some(matches),
-        (Some(_), _) => None,
-    }
+    let Some(sub) = sub else { return Some(matches) };
+    matches.subcommand().filter(|(name, _)| *name == sub).map(|(_, matches)| matches)
 }
 
 /// Returns the command whose options a file sets.
@@ -217,10 +195,7 @@ fn relaxed(command: &Command) -> Command {
 }
 
 fn is_given(matches: &ArgMatches, id: &str) -> bool {
-    match matches.value_source(id) {
-        Some(ValueSource::CommandLine | ValueSource::EnvVariable) => true,
-        Some(_) | None => false,
-    }
+    matches!(matches.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
 }
 
 /// Adds the file's entries to the arguments. Options go before the command's own, so the typed arguments keep their

@@ -222,10 +222,8 @@ pub fn read_file<D: Disk>(disk: &D, path: &str, limit: usize) -> io::Result<Vec<
     let file = disk.open(path, Open::Existing)?;
     let len = usize::try_from(file.len()?).unwrap_or(usize::MAX);
     if len > limit {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("{path} is {len} bytes long; the limit is {limit}"),
-        ));
+        let why = format!("{path} is {len} bytes long; the limit is {limit}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     let mut bytes = vec![0; len];
     let n = file.read_at(&mut bytes, 0)?;

@@ -19,6 +19,7 @@ use rustix::fs::{AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags
 use rustix::io::{Errno, ReadWriteFlags};
 
 use self::btrfs::Btrfs;
+pub use self::btrfs::sysfs_dir as btrfs_sysfs_dir;
 use crate::descriptors::retry;
 use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space, Traits};
 
@@ -29,6 +30,7 @@ const PAGE: usize = 4096;
 /// The magic numbers of filesystems in statfs(2).
 const BTRFS: u32 = 0x9123_683E;
 const XFS: u32 = 0x5846_5342;
+const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// A directory tree on a mounted filesystem.
 #[derive(Clone, Debug)]
@@ -61,9 +63,7 @@ impl RealDisk {
     /// # Errors
     /// If `root` cannot be opened as a directory.
     pub fn new(root: &Path) -> io::Result<RealDisk> {
-        let dir = retry(|| {
-            rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-        })?;
+        let dir = retry(|| rustix::fs::open(root, DIRECTORY, Mode::empty()))?;
         Ok(RealDisk(Arc::new(Root {
             btrfs: (magic(&dir) == Some(BTRFS)).then(|| Btrfs::new(&dir)),
             dir,
@@ -113,18 +113,15 @@ impl RealDisk {
     }
 
     fn open_dir(&self, dir: &str) -> io::Result<OwnedFd> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(self.open_at(relative(dir)?, flags, Mode::empty())?)
+        Ok(self.open_at(relative(dir)?, DIRECTORY, Mode::empty())?)
     }
 }
 
 /// Converts a path for the `*at` calls. Rejects absolute paths and `..`, which would leave the tree.
 fn relative(path: &str) -> io::Result<&str> {
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("{path:?} is outside the disk's directory"),
-        ));
+        let why = format!("{path:?} is outside the disk's directory");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     Ok(if path.is_empty() { "." } else { path })
 }
@@ -166,9 +163,8 @@ fn to_off(value: u64) -> io::Result<i64> {
 /// The error of the first failed call, or `InvalidInput` for a path without a file name.
 pub fn replace_file_at(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let name = path
-        .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
+    let no_name = || io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name");
+    let name = path.file_name().ok_or_else(no_name)?;
     crate::replace_file(&RealDisk::new(dir)?, &name.to_string_lossy(), bytes)
 }
 

@@ -55,19 +55,18 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use dfs_client::Client;
 use dfs_client::fs::common::link_errno;
 use dfs_client::net::tcp::TcpNet;
+use dfs_client::{Caller, Client};
 use dfs_proto::actor::Actor;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::security::PrincipalRole;
 use fuser::{Errno, Generation, INodeNo, ReplyEmpty, Request};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 
 use crate::callbacks::Callbacks;
-use crate::config::Config;
+use crate::config::{Config, Options};
 use crate::device::{Device, RESENT};
 use crate::disk_cache::DiskCache;
 use crate::handles::Handles;
@@ -75,7 +74,7 @@ use crate::inodes::Inodes;
 use crate::mount::LiveFlags;
 use crate::page_cache::PageCache;
 use crate::saved::Saved;
-use crate::stats::{Kind, Stats};
+use crate::stats::{Effect, Kind, Stats};
 
 pub(crate) use appends::READER_NAME;
 pub(crate) use gate::Closed;
@@ -96,7 +95,6 @@ use tasks::{Tasks, guarded};
 const GENERATION: Generation = Generation(0);
 
 /// The state that the reader threads and the tasks share.
-#[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) client: Client<TcpNet>,
     pub(crate) disk_cache: Option<Arc<DiskCache>>,
@@ -113,23 +111,17 @@ pub(crate) struct Shared {
     opened_by: Mutex<HashMap<u64, restart::OpenedBy>>,
     risks: risks::Risks,
     pub(crate) gate: gate::Gate,
-    /// See [`wal_index`].
-    guards_databases: bool,
     pub(crate) control: control::Control,
     readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
     relays: relay::Relays,
     /// Set by the handshake, which precedes all requests.
     features: OnceLock<Features>,
-    max_background: u16,
     slots: Arc<crate::slots::Slots>,
     /// The threads that read requests.
     readers: usize,
-    busy_poll: bool,
-    /// Applications' locks are cluster-wide.
-    locks: bool,
-    /// The kernel checks modes and ACLs.
-    default_permissions: bool,
+    /// The options at the time of the mount. `mount_flags` follows remounts.
+    options: Options,
     /// The credential's location, or `none`.
     credential: PathBuf,
     pub(crate) mount_flags: Arc<LiveFlags>,
@@ -139,7 +131,6 @@ pub(crate) struct Shared {
 }
 
 /// The FUSE session of a mounted filesystem.
-#[derive(Debug)]
 pub(crate) struct Session {
     fuser: fuser::Session<Adapter>,
     /// A duplicate of fuser's descriptor.
@@ -154,11 +145,12 @@ impl Shared {
         disk_cache: Option<Arc<DiskCache>>,
         recalls: &Recalls,
         root: Ino,
-        runtime: Handle,
         config: &Config,
     ) -> Arc<Shared> {
         let options = &config.options;
         let (stats, readers) = (Arc::new(Stats::default()), crate::sizing::readers(options));
+        let default_credential = || dfs_auth::paths::default_credential(PrincipalRole::Client);
+        let runtime = recalls.runtime.clone();
         if !recalls.saved.has_predecessor() {
             recalls.inodes.mounted(root);
         }
@@ -176,23 +168,16 @@ impl Shared {
             dirs: Handles::new(|open| open.dir.ino()),
             opened_by: Mutex::default(),
             risks: risks::Risks::new(recalls.saved.clone()),
-            guards_databases: !options.shared_wal,
             gate: gate::Gate::new(readers),
             control: control::Control::default(),
             readdir_cache: ReaddirCache::default(),
             appends: Arc::new(appends::Appends::new(readers)),
             relays: relay::Relays::default(),
             features: OnceLock::new(),
-            max_background: options.max_background,
             slots: Arc::clone(&recalls.slots),
             readers,
-            busy_poll: options.busy_poll,
-            locks: options.locks,
-            default_permissions: options.default_permissions,
-            credential: config
-                .credential
-                .clone()
-                .unwrap_or_else(|| dfs_auth::paths::default_credential(PrincipalRole::Client)),
+            options: options.clone(),
+            credential: config.credential.clone().unwrap_or_else(default_credential),
             mount_flags: LiveFlags::new(options.flags),
             published_options: crate::remount::published_options(config),
             stats,
@@ -207,7 +192,7 @@ impl Session {
         shared: &Arc<Shared>,
         earlier: Option<Handshake>,
     ) -> io::Result<Session> {
-        let poll = BusyPoll::if_supported(shared.readers).filter(|_| shared.busy_poll);
+        let poll = BusyPoll::if_supported(shared.readers).filter(|_| shared.options.busy_poll);
         let adapter = Adapter { shared: Arc::clone(shared), acls: false, poll, device: Device::of(device)? };
         let (fuser, handshake) = handshake::start(adapter, device, earlier)?;
         let features = shared.features.get_or_init(|| handshake.features());
@@ -235,7 +220,6 @@ impl Session {
 }
 
 /// Implements fuser's `Filesystem` trait.
-#[derive(Debug)]
 pub(crate) struct Adapter {
     shared: Arc<Shared>,
     /// The kernel enforces ACLs. Otherwise they are refused, because storing them would only feign protection.
@@ -244,15 +228,37 @@ pub(crate) struct Adapter {
     device: Device,
 }
 
+/// What the handler of every request gets.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    shared: &'a Arc<Shared>,
+    caller: Caller,
+    /// The file, or the parent directory of a name.
+    ino: Ino,
+}
+
+/// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`fuser::Owner`].
+fn caller(req: &Request) -> Caller {
+    const NOBODY: u32 = 65_534;
+    Caller { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() }
+}
+
 impl Adapter {
     /// Runs a request's handler, and then may busy-poll for the next request.
-    fn guarded(&self, req: &Request, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
-        self.guarded_as(req, kind, restart::may_repeat(kind), on, handler);
+    fn guarded(&self, req: &Request, kind: Kind, on: INodeNo, handler: impl FnOnce(Context<'_>)) {
+        self.guarded_as(req, kind, kind.effect() != Effect::Once, on, handler);
     }
 
     /// Works like [`Adapter::guarded`]. Unless it `may_repeat`, a request that a crashed client has read fails with EIO, which
     /// fuser sends for the dropped reply.
-    fn guarded_as(&self, req: &Request, kind: Kind, may_repeat: bool, on: INodeNo, handler: impl FnOnce()) {
+    fn guarded_as(
+        &self,
+        req: &Request,
+        kind: Kind,
+        may_repeat: bool,
+        on: INodeNo,
+        handler: impl FnOnce(Context<'_>),
+    ) {
         let request = req.request_id().0;
         self.shared.tasks.interrupts.dispatching(request);
         self.shared.control.note_caller(req.pid());
@@ -267,7 +273,8 @@ impl Adapter {
                     matches!((kind, may_repeat), (Kind::Write, true) | (Kind::Release | Kind::Releasedir, _));
                 let job = crate::jobs::job_of(req.pid(), &self.shared.client);
                 let _actor = Actor { uid: req.uid().filter(|_| !is_own), job }.enter();
-                self.counted(kind, on, handler);
+                let (shared, caller) = (&self.shared, caller(req));
+                self.counted(kind, on, |ino| handler(Context { shared, caller, ino }));
             }
             self.shared.appends.advance_reader();
         };
@@ -280,9 +287,10 @@ impl Adapter {
     }
 
     /// Runs a handler, and records the request's latency if the handler has replied.
-    fn counted(&self, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
-        let _at = self.shared.stats.begin(kind, self.inode(on));
-        guarded(handler);
+    fn counted(&self, kind: Kind, on: INodeNo, handler: impl FnOnce(Ino)) {
+        let ino = self.inode(on);
+        let _at = self.shared.stats.begin(kind, ino);
+        guarded(|| handler(ino));
         self.shared.stats.leave();
     }
 

@@ -21,12 +21,8 @@ pub(crate) fn serve(
     shared: &Arc<Shared>,
     keyring: &Keyring,
 ) -> anyhow::Result<()> {
-    port.with_keyring(keyring).serve(
-        DaemonRuntime::new(runtime),
-        Arc::new(Port(Arc::clone(shared))),
-        Router::new(),
-        async {},
-    )
+    let daemon = Arc::new(Port(Arc::clone(shared)));
+    port.with_keyring(keyring).serve(DaemonRuntime::new(runtime), daemon, Router::new(), async {})
 }
 
 impl Daemon for Port {
@@ -36,33 +32,24 @@ impl Daemon for Port {
     }
 
     fn ready(&self) -> HttpReply<()> {
-        let left = self.0.client.session_left();
-        Box::pin(async move {
-            match left {
-                None => Err("no session: the master is unreachable or refuses this client".to_owned()),
-                Some(Duration::ZERO) => {
-                    Err("the session lease may have expired: the master is not responding".to_owned())
-                }
-                Some(_) => Ok(()),
-            }
-        })
+        let ready = match self.0.client.session_left() {
+            None => Err("no session: the master is unreachable or refuses this client"),
+            Some(Duration::ZERO) => Err("the session lease may have expired: the master is not responding"),
+            Some(_) => Ok(()),
+        };
+        Box::pin(async move { ready.map_err(str::to_owned) })
     }
 
     fn metrics(&self) -> HttpReply<MetricsWriter> {
         let shared = Arc::clone(&self.0);
-        Box::pin(async move {
-            let metrics: MetricsWriter = Box::new(move |page| write(page, &shared));
-            Ok(metrics)
-        })
+        let metrics: MetricsWriter = Box::new(move |page| write(page, &shared));
+        Box::pin(async { Ok(metrics) })
     }
 }
 
 fn write(page: &mut Page<'_>, shared: &Shared) -> fmt::Result {
-    page.times(
-        "dfs_mount_request_seconds",
-        "Latency of FUSE requests, by operation",
-        shared.stats.seen().map(|(kind, times)| (vec![("op", kind.label().to_owned())], times)),
-    )?;
+    let times = shared.stats.seen().map(|(kind, times)| (vec![("op", kind.label().to_owned())], times));
+    page.times("dfs_mount_request_seconds", "Latency of FUSE requests, by operation", times)?;
     let counts = shared.client.counts();
     let hedged = "Slow reads that were also sent to a second replica";
     page.counter("dfs_mount_hedged_reads", hedged, counts.hedged_reads)?;
@@ -92,9 +79,6 @@ fn write_cache(page: &mut Page<'_>, cache: &CacheStatus) -> fmt::Result {
     page.counter("dfs_mount_cache_hit_bytes", "Bytes that the disk cache served", cache.hit_bytes)?;
     page.counter("dfs_mount_cache_misses", "Reads of cacheable data that the servers served", cache.misses)?;
     page.counter("dfs_mount_cache_miss_bytes", "Bytes of those reads", cache.miss_bytes)?;
-    page.counter(
-        "dfs_mount_cache_errors",
-        "Failed, corrupt and slow operations of the disk cache",
-        cache.errors,
-    )
+    let errors = "Failed, corrupt and slow operations of the disk cache";
+    page.counter("dfs_mount_cache_errors", errors, cache.errors)
 }

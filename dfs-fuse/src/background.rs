@@ -42,7 +42,9 @@ pub(crate) fn retry(config: Config, origin: Option<Origin>, why: &str) -> ExitCo
             ExitCode::SUCCESS
         }
         Ok(Side::Child(report)) => {
-            if let Err(error) = report.detach() {
+            let detached = daemon::leave_terminal();
+            drop(report);
+            if let Err(error) = detached {
                 return crate::fail(&format!("cannot detach from the terminal: {error}"));
             }
             let at = config.mount_point.clone();

@@ -71,7 +71,7 @@ pub(crate) trait KernelNames: Send + Sync + 'static {
 }
 
 /// Submits invalidations to the two threads.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Callbacks {
     attributes: mpsc::Sender<Job<Target>>,
     names: mpsc::Sender<Job<DirName>>,
@@ -82,7 +82,6 @@ pub(crate) struct Callbacks {
 }
 
 /// The receiving ends, before [`Jobs::serve`].
-#[derive(Debug)]
 pub(crate) struct Jobs {
     attributes: mpsc::Receiver<Job<Target>>,
     names: mpsc::Receiver<Job<DirName>>,
@@ -131,24 +130,14 @@ impl Mounted {
     }
 }
 
-impl std::fmt::Debug for Mounted {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mounted").field("names", &self.names).finish_non_exhaustive()
-    }
-}
-
 /// Creates the sending and the receiving end.
 pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
     let (attributes, attribute_jobs) = mpsc::channel();
     let (names, name_jobs) = mpsc::channel();
-    let mounted = Arc::new(OnceLock::new());
-    let jobs = Jobs {
-        attributes: attribute_jobs,
-        names: name_jobs,
-        inodes: Arc::clone(inodes),
-        mounted: Arc::clone(&mounted),
-    };
-    (Callbacks { attributes, names, inodes: Arc::clone(inodes), mounted, is_suspended: Arc::default() }, jobs)
+    let (inodes, mounted, is_suspended) = (Arc::clone(inodes), Arc::default(), Arc::default());
+    let callbacks = Callbacks { attributes, names, inodes, mounted, is_suspended };
+    let (inodes, mounted) = (Arc::clone(&callbacks.inodes), Arc::clone(&callbacks.mounted));
+    (callbacks, Jobs { attributes: attribute_jobs, names: name_jobs, inodes, mounted })
 }
 
 /// Submits a job to a thread. Resolves when the job is done, or when the thread has ended with the mount.
@@ -343,14 +332,16 @@ impl Jobs {
                     mounted.check_invalidate_all();
                     checked = Instant::now();
                 }
-                let job = match names.recv_timeout(SUBMOUNT_CHECK_INTERVAL.saturating_sub(checked.elapsed()))
-                {
+                let until_check = SUBMOUNT_CHECK_INTERVAL.saturating_sub(checked.elapsed());
+                let job = match names.recv_timeout(until_check) {
                     Ok(job) => job,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                 };
                 for (dir, name) in &job.items {
-                    log_failure(*dir, mounted.kernel.invalidate_entry(*dir, name));
+                    if let Err(error) = mounted.kernel.invalidate_entry(*dir, name) {
+                        log_failure(*dir, &error);
+                    }
                 }
                 if job.done.send(()).is_err() {
                     // The waiter timed out and invalidated all names, but a listing that held the lock may have cached
@@ -373,17 +364,15 @@ fn invalidate_inode(kernel: &dyn KernelNames, inodes: &Inodes, target: Target) {
         match result {
             Ok(false) if inodes.is_known(ino) => std::thread::park_timeout(APPLY_CHECK_INTERVAL),
             Ok(_) => return,
-            Err(error) => return log_failure(ino, Err(error)),
+            Err(error) => return log_failure(ino, &error),
         }
     }
 }
 
-fn log_failure(ino: Ino, result: io::Result<()>) {
-    match result {
-        Ok(()) => {}
-        // The mount has ended, but this thread has not yet.
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
-        Err(error) => log::warn!(ino:%; "cannot invalidate the kernel's metadata cache: {error}"),
+fn log_failure(ino: Ino, error: &io::Error) {
+    // ENODEV means that the mount has ended, but this thread has not yet.
+    if error.raw_os_error() != Some(libc::ENODEV) {
+        log::warn!(ino:%; "cannot invalidate the kernel's metadata cache: {error}");
     }
 }
 

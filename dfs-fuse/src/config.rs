@@ -41,7 +41,7 @@ const WAIT_SCRIPT: Duration = Duration::from_mins(2);
 const WAIT_SERVICE: Duration = Duration::from_secs(40);
 
 /// The source, mount point and options of a mount.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Config {
     pub(crate) spec: Spec,
     pub(crate) mount_point: PathBuf,
@@ -119,7 +119,7 @@ pub(crate) enum ConfigError {
 ///
 /// `dfs-fuse --restart MNT` switches a mount to the installed dfs-fuse without unmounting it, and `dfs-fuse --restart-all`
 /// does that for all mounts. Applications see only a pause. If a restart fails, the running client continues.
-#[derive(Debug, Parser)]
+#[derive(Clone, Debug, Parser)]
 #[command(name = "dfs-fuse", version, max_term_width = 100, after_long_help = options::HELP)]
 #[command(override_usage = "dfs-fuse [OPTIONS] --master <HOST[:PORT]> <MNT>
        dfs-fuse --restart <MNT>
@@ -204,10 +204,7 @@ pub(crate) fn from_command_line(args: impl IntoIterator<Item = OsString>) -> Res
         return helper(args);
     }
     let is_restart = |arg: &OsString| {
-        arg.to_string_lossy()
-            .split('=')
-            .next()
-            .is_some_and(|name| matches!(name, "--restart" | "--restart-all"))
+        matches!(arg.to_string_lossy().split('=').next(), Some("--restart" | "--restart-all"))
     };
     if args.iter().skip(1).take_while(|arg| *arg != "--").any(is_restart) {
         return Ok(Action::Restart(Restart::try_parse_from(args).map_err(SettingsError::from)?));
@@ -250,9 +247,9 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         return Ok(Action::Print(text));
     }
     if options.remount {
-        return Ok(Action::Remount(
-            Remount::new(args.mount_point, &args.options, Unknown::Refuse)?.keeping_flags(),
-        ));
+        let mut remount = Remount::new(args.mount_point, &args.options, Unknown::Refuse)?;
+        remount.keeps_flags = true;
+        return Ok(Action::Remount(remount));
     }
     let origin = settings.path().is_some().then_some(settings);
     let config = Box::new(Config {
@@ -265,17 +262,12 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         foreground: args.foreground,
         pid_file: args.pid_file.map(absolute),
         log_file: args.log_file.map(absolute),
-        admin: AdminArgs {
-            admin: args.admin.admin,
-            admin_port_file: args.admin.admin_port_file.map(absolute),
-        },
+        admin: AdminArgs { admin_port_file: args.admin.admin_port_file.map(absolute), ..args.admin },
         log_level: args.file.log_level,
         reloads: origin.is_some(),
         fd_store: args.fd_store.map(absolute),
         replace_dead: args.replace_dead,
-        dead_device: None,
-        dead_session: None,
-        is_of_mount_all: false,
+        ..Config::default()
     });
     Ok(Action::Mount(config, origin))
 }
@@ -327,17 +319,9 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
         credential: options.credential.clone().map(credential_path),
         options,
         option_lists: supervised,
-        foreground: false,
-        pid_file: None,
-        log_file: None,
-        admin: AdminArgs::default(),
         log_level: "info".to_owned(),
-        reloads: false,
-        fd_store: None,
-        replace_dead: false,
-        dead_device: None,
-        dead_session: None,
         is_of_mount_all,
+        ..Config::default()
     });
     Ok(Action::Mount(config, None))
 }
@@ -349,10 +333,7 @@ fn wait(options: &Options, usual: Duration) -> Duration {
 /// Applies the option `subdir`. The mount table still shows the source as in fstab, so that mount(8) can match its
 /// entry.
 fn with_subdir(spec: Spec, options: &Options) -> Result<Spec, SpecError> {
-    match &options.sub {
-        Some(dir) => spec.within(dir),
-        None => Ok(spec),
-    }
+    options.sub.iter().try_fold(spec, Spec::within)
 }
 
 fn credential_path(path: PathBuf) -> PathBuf {

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, WaitOptions, waitpid};
@@ -89,8 +89,7 @@ pub(crate) struct Report {
 pub(crate) fn fork() -> io::Result<Side> {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
     // SAFETY: no thread was started yet, so the child inherits no lock that is held by another.
-    match unsafe { libc::fork() } {
-        -1 => Err(io::Error::last_os_error()),
+    match crate::checked(unsafe { libc::fork() })? {
         0 => {
             drop(reader);
             Ok(Side::Child(Report { pipe: Some(writer.into()), stays_attached: false }))
@@ -110,7 +109,8 @@ impl Child {
 
     /// Waits for the report.
     pub(crate) fn outcome(&self) -> Outcome {
-        self.report().unwrap_or_else(|| Outcome::ended_early(self.wait_for_exit()))
+        let wait_for_exit = || exit_of(self.pid, WaitOptions::empty()).unwrap_or(ExitReason::Unknown);
+        self.report().unwrap_or_else(|| Outcome::ended_early(wait_for_exit()))
     }
 
     /// Waits for the report. Returns `None` if the daemon has ended without one.
@@ -127,11 +127,6 @@ impl Child {
             (&UNREACHABLE, line) => Outcome::Unreachable(String::from_utf8_lossy(line).into_owned()),
             _ => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
         })
-    }
-
-    /// Waits for the daemon to exit.
-    fn wait_for_exit(&self) -> ExitReason {
-        exit_of(self.pid, WaitOptions::empty()).unwrap_or(ExitReason::Unknown)
     }
 }
 
@@ -177,80 +172,41 @@ impl Report {
         Report { stays_attached: true, ..self }
     }
 
-    /// Detaches from the terminal, and then reports the live mount to the waiting command. Until then, the daemon is in
-    /// the command's process group, so that Ctrl-C ends both.
-    pub(crate) fn live(self, mounted: Mounted) -> io::Result<()> {
-        let Some(mut pipe) = self.pipe else { return Ok(()) };
-        if !self.stays_attached {
-            leave_terminal()?;
-        }
-        let mut report = vec![LIVE];
-        serde_json::to_writer(&mut report, &mounted)?;
-        pipe.write_all(&report)
-    }
-
-    /// Detaches from the terminal, and reports nothing.
-    pub(crate) fn detach(self) -> io::Result<()> {
-        leave_terminal()
-    }
-
-    /// Forwards the report of this process's own child.
-    pub(crate) fn forward(self, outcome: &Outcome) -> io::Result<()> {
-        match outcome {
-            Outcome::Live(mounted) => self.live(*mounted),
-            Outcome::LeftToAutomount => {
-                self.left_to_automount();
-                Ok(())
+    /// Reports to the waiting command, which prints the line of a failure. Only the report of a live mount can fail.
+    ///
+    /// Before that report, the daemon detaches from the terminal. Until then, it is in the command's process group, so that Ctrl-C
+    /// ends both.
+    pub(crate) fn send(self, outcome: &Outcome) -> io::Result<()> {
+        let Some(mut pipe) = self.pipe else {
+            if let Outcome::Failed(line) | Outcome::Unreachable(line) = outcome {
+                crate::print_error(line);
             }
-            Outcome::Failed(line) => {
-                self.failed(line);
-                Ok(())
+            return Ok(());
+        };
+        let report = match outcome {
+            Outcome::Live(mounted) => {
+                if !self.stays_attached {
+                    leave_terminal()?;
+                }
+                return pipe.write_all(&[vec![LIVE], serde_json::to_vec(mounted)?].concat());
             }
-            Outcome::Unreachable(line) => {
-                self.unreachable(line);
-                Ok(())
-            }
-        }
-    }
-
-    /// Reports that there was nothing to mount.
-    pub(crate) fn left_to_automount(self) {
-        // A write error means that the parent no longer waits.
-        if let Some(mut pipe) = self.pipe {
-            drop(pipe.write_all(&[LEFT]));
-        }
-    }
-
-    /// Reports that no leader could be reached.
-    pub(crate) fn unreachable(mut self, line: &str) {
-        self.pipe.iter_mut().for_each(|pipe| drop(pipe.write_all(&[UNREACHABLE])));
-        self.failed(line);
-    }
-
-    /// Reports a failure. The command prints `line`.
-    pub(crate) fn failed(self, line: &str) {
-        match self.pipe {
-            // A write error means that the command has exited.
-            Some(mut pipe) => drop(pipe.write_all(line.as_bytes())),
-            None => crate::print_error(&line),
-        }
+            Outcome::LeftToAutomount => vec![LEFT],
+            Outcome::Failed(line) => line.as_bytes().to_vec(),
+            Outcome::Unreachable(line) => [&[UNREACHABLE], line.as_bytes()].concat(),
+        };
+        // A write error means that the command no longer waits.
+        pipe.write_all(&report).or(Ok(()))
     }
 }
 
-fn leave_terminal() -> io::Result<()> {
+pub(crate) fn leave_terminal() -> io::Result<()> {
     rustix::process::setsid()?;
     // The daemon must not keep the directory it was started in from being unmounted or removed.
     rustix::process::chdir(c"/")?;
     let null = File::options().read(true).write(true).open("/dev/null")?;
-    redirect_standard_streams(&null.into())
-}
-
-fn redirect_standard_streams(null: &OwnedFd) -> io::Result<()> {
     for stream in [libc::STDIN_FILENO, libc::STDOUT_FILENO, libc::STDERR_FILENO] {
         // SAFETY: both are open descriptors, and the standard streams are owned by no Rust value.
-        if unsafe { libc::dup2(null.as_raw_fd(), stream) } == -1 {
-            return Err(io::Error::last_os_error());
-        }
+        crate::checked(unsafe { libc::dup2(null.as_raw_fd(), stream) })?;
     }
     Ok(())
 }

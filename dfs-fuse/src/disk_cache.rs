@@ -13,7 +13,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_cache::{Hit, Limits, Reader};
+use dfs_admin::Count;
+use dfs_cache::{Hit, Limits, Priority, Reader, Writer};
 use dfs_client::data_cache::{DataCache, Pending};
 use dfs_daemon::encryption::Requirement;
 use dfs_daemon::mount_cache::CacheStatus;
@@ -72,17 +73,9 @@ struct State {
 
 /// Counts reads and their bytes.
 #[derive(Debug, Default)]
-struct Traffic([AtomicU64; 2]);
-
-impl Traffic {
-    fn add(&self, bytes: u32) {
-        self.0[0].fetch_add(1, Ordering::Relaxed);
-        self.0[1].fetch_add(bytes.into(), Ordering::Relaxed);
-    }
-
-    fn get(&self) -> [u64; 2] {
-        self.0.each_ref().map(|count| count.load(Ordering::Relaxed))
-    }
+struct Traffic {
+    reads: Count,
+    bytes: Count,
 }
 
 impl DiskCache {
@@ -115,7 +108,6 @@ impl DiskCache {
 
     pub(crate) fn status(&self) -> CacheStatus {
         let state = &self.state;
-        let ([hits, hit_bytes], [misses, miss_bytes]) = (state.hits.get(), state.misses.get());
         let usage = state.reader.read().as_ref().map(Reader::usage);
         let loading = || state.is_starting.borrow().then(|| "its index is being loaded".to_owned());
         CacheStatus {
@@ -124,11 +116,11 @@ impl DiskCache {
             used_bytes: usage.unwrap_or_default().bytes,
             limit_bytes: state.limits.bytes,
             capacity_bytes: usage.map_or(0, |_| state.capacity.load(Ordering::Relaxed)),
-            hits,
-            hit_bytes,
-            misses,
-            miss_bytes,
-            errors: state.health.errors(),
+            hits: state.hits.reads.get(),
+            hit_bytes: state.hits.bytes.get(),
+            misses: state.misses.reads.get(),
+            miss_bytes: state.misses.bytes.get(),
+            errors: state.health.errors.get(),
         }
     }
 
@@ -139,7 +131,7 @@ impl DiskCache {
 
     /// Waits briefly until the queued data is stored.
     pub(crate) async fn flush(&self) {
-        _ = timeout(FLUSH_LIMIT, self.submit(Job::Flush)).await;
+        _ = timeout(FLUSH_LIMIT, self.submit(|_| true)).await;
     }
 
     /// Waits until the store is open or has failed to open, unless the disk hangs.
@@ -156,12 +148,12 @@ impl DiskCache {
         self.state.health.problem()
     }
 
-    /// Runs a job on the keeper's thread. Returns `None` if that failed.
-    async fn submit<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> Option<T> {
+    /// Runs a job on the keeper's thread. Returns false if that failed.
+    async fn submit(&self, job: impl FnOnce(&mut Keeper) -> bool + Send + 'static) -> bool {
         let (done, result) = oneshot::channel();
+        let job = Job::Run(Box::new(|keeper| _ = done.send(job(keeper))));
         let is_stuck = || self.state.health.is_keeper_stuck();
-        (!is_stuck()).then(|| self.jobs.send(job(done)))?.ok()?;
-        wait_unless(result, is_stuck).await
+        !is_stuck() && self.jobs.send(job).is_ok() && wait_unless(result, is_stuck).await == Some(true)
     }
 
     async fn find(&self, content: ContentId, range: Range) -> Option<(Reader<RealDisk>, Hit)> {
@@ -189,7 +181,9 @@ impl DataCache for DiskCache {
     fn read(&self, content: ContentId, range: Range) -> Pending<'_, Option<Bytes>> {
         Box::pin(async move {
             let bytes = self.read_hit(content, range).await;
-            if bytes.is_some() { &self.state.hits } else { &self.state.misses }.add(range.len);
+            let traffic = if bytes.is_some() { &self.state.hits } else { &self.state.misses };
+            traffic.reads.add(1);
+            traffic.bytes.add(range.len.into());
             bytes
         })
     }
@@ -204,9 +198,8 @@ impl DataCache for DiskCache {
     }
 
     fn insert(&self, content: ContentId, offset: u32, data: Bytes) -> Pending<'_, bool> {
-        Box::pin(async move {
-            self.submit(|done| Job::Insert { content, offset, data, done }).await == Some(true)
-        })
+        let insert = move |writer: &mut Writer<_>| writer.insert(content, offset, &data, Priority::Always);
+        Box::pin(self.submit(|keeper| keeper.change(insert)))
     }
 
     fn contains(&self, content: ContentId, range: Range) -> Pending<'_, bool> {
@@ -214,7 +207,8 @@ impl DataCache for DiskCache {
     }
 
     fn evict(&self, content: ContentId, range: Range) -> Pending<'_, bool> {
-        Box::pin(async move { self.submit(|done| Job::Evict { content, range, done }).await == Some(true) })
+        let evict = move |writer: &mut Writer<_>| writer.evict(content, range).map(|()| true);
+        Box::pin(self.submit(move |keeper| keeper.change(evict)))
     }
 }
 
@@ -226,7 +220,8 @@ impl State {
             if let Err(error) = &read {
                 self.health.report(&format!("cannot read it: {error}"));
                 if error.kind() == io::ErrorKind::NotFound {
-                    _ = jobs.send(Job::Reopen);
+                    // A file of the store has vanished.
+                    _ = jobs.send(Job::Run(Box::new(Keeper::close)));
                 }
             }
             _ = done.send(read.ok().flatten());

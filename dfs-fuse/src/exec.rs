@@ -108,9 +108,7 @@ pub(crate) fn inherited() -> Option<anyhow::Result<(Role, Config)>> {
 /// Takes the ownership of a descriptor that a [`Role`] names. Must be called once for each.
 pub(crate) fn adopt(fd: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: the call only sets a flag, and fails for a number that is not open.
-    if unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) } == -1 {
-        return Err(io::Error::last_os_error());
-    }
+    crate::checked(unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) })?;
     // SAFETY: it is open, and the predecessor left it for this call alone.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

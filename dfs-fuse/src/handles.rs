@@ -36,10 +36,8 @@ impl<T: Clone> Handles<T> {
     /// Returns the entries that `selects` accepts.
     pub(crate) fn select(&self, selects: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
         let open = self.open.read();
-        open.iter()
-            .filter(|(_, value)| selects(value))
-            .map(|(number, value)| (*number, value.clone()))
-            .collect()
+        let selected = open.iter().filter(|(_, value)| selects(value));
+        selected.map(|(number, value)| (*number, value.clone())).collect()
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -176,13 +176,14 @@ impl Inodes {
     }
 
     pub(crate) fn saving_in(saved: Option<Saved>) -> Inodes {
-        let state = State {
-            known: HashMap::default(),
-            changed: HashMap::new(),
-            changed_before: HashMap::new(),
-            rotated: clock::now(),
-        };
+        let (known, changed, changed_before) = Default::default();
+        let state = State { known, changed, changed_before, rotated: clock::now() };
         Inodes { state: ProfiledMutex::new("inodes", state), saved }
+    }
+
+    /// Reads or updates an inode's entry. Returns `None` if the kernel does not know the inode.
+    fn with_known<T>(&self, ino: Ino, with: impl FnOnce(&mut KernelInode) -> T) -> Option<T> {
+        self.state.lock().known.get_mut(&ino).map(|known| with(known))
     }
 
     /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation, and
@@ -226,7 +227,7 @@ impl Inodes {
 
     /// Records a link that this client has made, before its entry reply.
     pub(crate) fn linked(&self, ino: Ino, name: NameHash) {
-        self.state.lock().known.entry(ino).and_modify(|known| known.links.push(name));
+        self.with_known(ino, |known| known.links.push(name));
     }
 
     /// Records that the inode lost a name through this mount.
@@ -289,9 +290,7 @@ impl Inodes {
 
     /// Records attributes before they are sent in a reply.
     pub(crate) fn attributes(&self, attr: &Attr) {
-        if let Some(known) = self.state.lock().known.get_mut(&attr.ino) {
-            known.record_reply(attr);
-        }
+        self.with_known(attr.ino, |known| known.record_reply(attr));
     }
 
     /// Works like [`Inodes::attributes`] for a getattr, which proves that the kernel has the inode.
@@ -311,16 +310,13 @@ impl Inodes {
     /// kernel's caches are invalidated, and that invalidation makes the kernel discard the reply to a concurrent getattr.
     pub(crate) fn session_opened(&self) {
         let mut state = self.state.lock();
-        state
-            .known
-            .values_mut()
-            .filter(|known| known.file.is_open())
-            .for_each(|known| known.file.callbacks_missed());
+        let open = state.known.values_mut().filter(|known| known.file.is_open());
+        open.for_each(|known| known.file.callbacks_missed());
     }
 
     /// Reads or updates the [`CachedFile`]. Returns the default for an inode that the kernel does not know.
     pub(crate) fn cached_file<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut CachedFile) -> T) -> T {
-        self.state.lock().known.get_mut(&ino).map(|known| with(&mut known.file)).unwrap_or_default()
+        self.with_known(ino, |known| with(&mut known.file)).unwrap_or_default()
     }
 
     /// Returns whether the kernel holds a reference to the inode.
@@ -427,9 +423,8 @@ impl State {
     /// Returns the entry of an inode that the kernel has, although this process may not have looked it up: the root, or a
     /// predecessor's inode. The kernel returns all its references at once, so one stands for them.
     fn held(&mut self, ino: Ino) -> &mut KernelInode {
-        self.known
-            .entry(ino)
-            .or_insert_with(|| Box::new(KernelInode { lookups: 1, ..KernelInode::default() }))
+        let new = || Box::new(KernelInode { lookups: 1, ..KernelInode::default() });
+        self.known.entry(ino).or_insert_with(new)
     }
 
     fn drop_if_unused(&mut self, ino: Ino) {

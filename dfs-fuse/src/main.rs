@@ -137,6 +137,11 @@ fn spawn(config: Config, origin: Option<Origin>) -> Result<Outcome, ExitCode> {
     }
 }
 
+/// Converts the result of a libc call that returns -1 and sets errno.
+fn checked(result: libc::c_int) -> std::io::Result<libc::c_int> {
+    if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(result) }
+}
+
 fn is_helper() -> bool {
     std::env::args_os().next().is_some_and(config::is_helper)
 }

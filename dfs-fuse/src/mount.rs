@@ -107,10 +107,8 @@ pub(crate) fn enter_namespace(name: &Path) -> Result<(), MountError> {
     let path = pid.map_or_else(|| name.to_owned(), |pid| format!("/proc/{pid}/ns/mnt").into());
     let file = File::open(&path).map_err(|error| MountError::Namespace(path.clone(), error))?;
     // SAFETY: the descriptor is open, and the call affects no memory.
-    if unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNS) } == -1 {
-        return Err(MountError::Namespace(path, io::Error::last_os_error()));
-    }
-    Ok(())
+    let entered = crate::checked(unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNS) });
+    entered.map(drop).map_err(|error| MountError::Namespace(path, error))
 }
 
 /// A mount that was made by this process or a predecessor.
@@ -118,7 +116,7 @@ pub(crate) fn enter_namespace(name: &Path) -> Result<(), MountError> {
 pub(crate) struct Mount {
     /// A path is serialized only if it is UTF-8.
     path: OsString,
-    device: Device,
+    pub(crate) device: Device,
     /// Whether fusermount3 created the mount, and must therefore unmount it.
     through_helper: bool,
     /// The kernel's flags before any remount.
@@ -144,32 +142,20 @@ impl Mount {
         allow_other: bool,
     ) -> Result<(Mount, OwnedFd, Option<Tripwire>), MountError> {
         clear_dead(&point)?;
-        let opened = direct::mount(&point, options, allow_other)?;
-        let ((fd, tripwire), through_helper) = match opened {
+        let ((fd, tripwire), through_helper) = match direct::mount(&point, options, allow_other)? {
             Some(fds) => (fds, false),
             None => ((helper::mount(&point, options, allow_other)?, None), true),
         };
-        let device = table::top_at(point.path()).ok().flatten();
-        let device = device.ok_or_else(|| MountError::Vanished(point.path().to_owned()))?;
-        let initial_flags = device.flags(point.path());
+        let device = Device::at(&point.path).ok_or_else(|| MountError::Vanished(point.path.to_owned()))?;
+        let initial_flags = device.flags(&point.path);
         if !through_helper {
-            utab::add(point.path());
+            utab::add(&point.path);
         }
-        Ok((Mount { path: point.path().into(), device, through_helper, initial_flags }, fd, tripwire))
+        Ok((Mount { path: point.path.into(), device, through_helper, initial_flags }, fd, tripwire))
     }
 
     pub(crate) fn path(&self) -> &Path {
         Path::new(&self.path)
-    }
-
-    /// Returns the mount's device number.
-    pub(crate) fn device(&self) -> Device {
-        self.device
-    }
-
-    /// Starts to watch for submounts.
-    pub(crate) fn inside(&self) -> io::Result<Submounts> {
-        Submounts::of(self.device)
     }
 
     /// Sets the read-ahead, which needs root.
@@ -203,15 +189,10 @@ impl Mount {
         self.is_visible() && point::dead_at(self.path()) == Some(self.device)
     }
 
-    /// Returns the connection's directory in fusectl.
-    pub(crate) fn connection(&self) -> PathBuf {
-        self.device.control_dir()
-    }
-
     /// Makes the kernel fail all pending and future requests. This is the last resort, after which no thread of an
     /// application or of this process hangs in the mount.
     pub(crate) fn abort(&self) {
-        let path = self.connection().join("abort");
+        let path = self.device.control_dir().join("abort");
         if let Err(error) = write_setting(&path, "1") {
             log::debug!("cannot abort the FUSE connection through {}: {error}", path.display());
         }
@@ -221,12 +202,12 @@ impl Mount {
 /// Detaches the stale mount that `point` is to replace, if there is one.
 pub(crate) fn clear_dead(point: &MountPoint) -> Result<(), MountError> {
     let Some(device) = point.dead()? else { return Ok(()) };
-    log::warn!(mount:% = point.path().display(); "detaching the stale mount");
-    let detached = unmount(point.path(), UnmountMode::Lazy).or_else(|error| match error.raw_os_error() {
-        Some(libc::EPERM) => helper::unmount(point.path(), UnmountMode::Lazy),
+    log::warn!(mount:% = point.path.display(); "detaching the stale mount");
+    let detached = unmount(&point.path, UnmountMode::Lazy).or_else(|error| match error.raw_os_error() {
+        Some(libc::EPERM) => helper::unmount(&point.path, UnmountMode::Lazy),
         _ => Err(error),
     });
-    detached.map_err(|error| MountError::Refused(point.path().to_owned(), error))?;
+    detached.map_err(|error| MountError::Refused(point.path.to_owned(), error))?;
     log::debug!("detached device {device}");
     Ok(())
 }

@@ -5,7 +5,7 @@ pub(crate) mod blocking;
 pub(crate) mod call;
 mod capability;
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -37,11 +37,7 @@ pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
 
 /// Identifies the process of a thread. The `rm` processes that a tool such as `xargs` starts count as that tool.
 pub(crate) fn process(pid: u32) -> Option<Process> {
-    let hash = |pid: u32, program: &str| {
-        let mut hasher = DefaultHasher::new();
-        (pid, program).hash(&mut hasher);
-        hasher.finish()
-    };
+    let hash = |pid: u32, program: &str| BuildHasherDefault::<DefaultHasher>::new().hash_one((pid, program));
     let text = status(pid)?;
     let number = |name| field(&text, name)?.trim().parse::<u32>().ok();
     let (leader, parent) = (number("Tgid:")?, number("PPid:")?);
@@ -69,7 +65,7 @@ pub(crate) fn killed(pid: u32) -> bool {
 
 /// Returns the signal that ends an exiting thread. See [`killed`] for when this can block.
 pub(crate) fn fatal_signal(pid: u32) -> Option<i32> {
-    parse_fatal_signal(&stat(pid)?)
+    parse_fatal_signal(&read(pid, "stat")?)
 }
 
 pub(crate) fn has_name(pid: u32, name: &str) -> bool {
@@ -141,12 +137,7 @@ pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
 
 /// Returns the name of a thread's program, or an empty string if it has exited.
 pub(crate) fn name(pid: u32) -> String {
-    let name = read(pid, "comm").unwrap_or_default();
-    name.trim_end().to_owned()
-}
-
-fn stat(pid: u32) -> Option<String> {
-    read(pid, "stat")
+    read(pid, "comm").unwrap_or_default().trim_end().to_owned()
 }
 
 /// Returns whether a thread's `status` shows no file table. The kernel detaches it from an exiting thread before it closes the files.

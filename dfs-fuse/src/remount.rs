@@ -28,8 +28,8 @@ pub(crate) struct Remount {
     lists: Vec<OsString>,
     /// The options extend those of the mount table, which omits `suid`, `dev` and `strictatime`.
     from_mount_table: bool,
-    /// mount(8) has not added the current flags to the options.
-    keeps_flags: bool,
+    /// The flags that are not listed keep their values, because mount(8) has not added them to the options.
+    pub(crate) keeps_flags: bool,
 }
 
 /// Returns the value of [`OPTIONS_XATTR`]: the client's option list.
@@ -49,11 +49,6 @@ impl Remount {
         let (generated, lists): (Vec<_>, Vec<_>) = split(lists).iter().map(escape).partition(is_generated);
         Options::parse(&lists, &Spec::default(), unknown)?;
         Ok(Remount { mount_point, lists, from_mount_table: !generated.is_empty(), keeps_flags: false })
-    }
-
-    /// Makes the flags that are not listed keep their values.
-    pub(crate) fn keeping_flags(self) -> Remount {
-        Remount { keeps_flags: true, ..self }
     }
 
     pub(crate) fn run(&self) -> anyhow::Result<()> {

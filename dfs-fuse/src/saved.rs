@@ -202,9 +202,8 @@ impl Saved {
         let mut known = resolver::Known::new();
         loop {
             known = resolver::changed(&known).await;
-            if let Err(error) =
-                self.write(Word::AddressesLength, (ADDRESSES_AT, CACHED_AT - ADDRESSES_AT), &known)
-            {
+            let area = (ADDRESSES_AT, CACHED_AT - ADDRESSES_AT);
+            if let Err(error) = self.write(Word::AddressesLength, area, &known) {
                 log::warn!(
                     "cannot save the addresses of host names: {error}; a restart will need the name service"
                 );
@@ -264,10 +263,8 @@ impl Saved {
     }
 
     pub(crate) fn set_queue_at_risk(&self, at_risk: QueueAtRisk) {
-        self.set(
-            Word::QueueAtRisk,
-            u64::from(at_risk.next_change) | u64::from(at_risk.next_directory_fsync) << 1,
-        );
+        let bits = u64::from(at_risk.next_change) | u64::from(at_risk.next_directory_fsync) << 1;
+        self.set(Word::QueueAtRisk, bits);
     }
 
     /// Returns a handle number that no client of this mount has used.

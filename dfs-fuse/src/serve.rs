@@ -27,11 +27,11 @@ use tokio::sync::oneshot;
 
 use crate::adapter::{Recalls, Session, Shared, Unmounting};
 use crate::config::{Config, Origin};
-use crate::daemon::{Mounted, Report};
+use crate::daemon::{Mounted, Outcome, Report};
 use crate::device::Device;
 use crate::disk_cache::DiskCache;
 use crate::inodes::Inodes;
-use crate::mount::{self, Mount, Tripwire};
+use crate::mount::{self, Mount, Submounts, Tripwire};
 use crate::page_cache::{Invalidator, notify};
 use crate::saved::Saved;
 use crate::supervise::{Channel, Message};
@@ -71,7 +71,7 @@ impl Live {
     fn mounted(&self) -> Mounted {
         Mounted {
             session: self.shared.saved.session().0,
-            device: self.mount.device(),
+            device: self.mount.device,
             flags: self.mount.initial_flags,
             automounted: mount::is_automounted(self.mount.path()),
         }
@@ -79,7 +79,7 @@ impl Live {
 }
 
 /// What a client gets from the process that starts it.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Launch {
     pub(crate) channel: Option<Channel>,
     /// The mount to take over.
@@ -103,7 +103,7 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launc
     let (runtime, mut signals, live) = match start(config, origin, launch) {
         Ok((runtime, signals, Some(live))) => (runtime, signals, live),
         Ok((_, _, None)) => {
-            report.left_to_automount();
+            _ = report.send(&Outcome::LeftToAutomount);
             return ExitCode::SUCCESS;
         }
         Err(error) => {
@@ -112,15 +112,12 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launc
                 // After a restart, no process waits for the report.
                 log::error!("cannot take over the mount: {line}");
             }
-            if error.is::<Unreachable>() {
-                report.unreachable(&line)
-            } else {
-                report.failed(&line)
-            }
+            let outcome = if error.is::<Unreachable>() { Outcome::Unreachable } else { Outcome::Failed };
+            _ = report.send(&outcome(line));
             return ExitCode::FAILURE;
         }
     };
-    if let Err(error) = report.live(live.mounted()) {
+    if let Err(error) = report.send(&Outcome::Live(live.mounted())) {
         log::error!("cannot detach from the terminal: {error}");
     }
     let place = format!("{} on {}", config.spec.source().display(), live.mount.path().display());
@@ -231,15 +228,8 @@ impl Base {
         let (notify, page_jobs) = notify::channel();
         let (callbacks, name_jobs) = callbacks::channel(&inodes);
         let pages = Invalidator::new(&inodes, notify, runtime.clone());
-        let recalls = Recalls {
-            inodes,
-            pages,
-            callbacks,
-            saved,
-            changes: Default::default(),
-            slots: Arc::default(),
-            runtime: runtime.clone(),
-        };
+        let (changes, slots) = Default::default();
+        let recalls = Recalls { inodes, pages, callbacks, saved, changes, slots, runtime: runtime.clone() };
         Base { recalls, page_jobs, name_jobs, channel }
     }
 
@@ -256,11 +246,8 @@ impl Base {
         if config.options.shared_wal {
             client.allow_shared_databases();
         }
-        let shared =
-            Shared::new(client, disk_cache, &self.recalls, root, self.recalls.runtime.clone(), config);
-        if let Some(channel) = self.channel.clone() {
-            shared.control.watch_supervisor(move || channel.is_open());
-        }
+        let shared = Shared::new(client, disk_cache, &self.recalls, root, config);
+        self.channel.iter().for_each(|channel| _ = shared.control.supervisor.set(channel.clone()));
         let stats = Arc::clone(&shared.stats);
         dfs_proto::conn::tell_more(move || stats.flights());
         shared
@@ -275,12 +262,12 @@ impl Base {
         session: Session,
         supports_epoch: bool,
     ) -> anyhow::Result<Live> {
-        self.recalls.slots.attach(mount.connection(), config.options.max_background);
+        self.recalls.slots.attach(mount.device.control_dir(), config.options.max_background);
         self.page_jobs.serve(session.kernel(shared)?, mount.path()).context("cannot start a thread")?;
         crate::procfs::blocking::start().context("cannot start a thread")?;
         shared.mount_flags.watch(&mount).context("cannot watch the mount table")?;
         shared.mount_flags.refresh();
-        let inside = mount.inside().context("cannot open the mount table")?;
+        let inside = Submounts::of(mount.device).context("cannot open the mount table")?;
         let always = config.options.submounts;
         // If the check fails, assume that there is a submount.
         let submounts = move || always || inside.any().unwrap_or(true);
@@ -300,26 +287,13 @@ impl Base {
             .context("cannot prepare for syncs")?;
         let (can_resend, destroyed) = (session.handshake.can_resend, shared.control.await_unmount());
         let ended = start_readers(session).context("cannot start a thread")?;
-        let (mount, shared) = (Arc::new(mount), Arc::clone(shared));
-        Ok(Live {
-            config,
-            mount,
-            device,
-            tripwire,
-            destroyed,
-            can_resend,
-            shared,
-            ended,
-            channel: self.channel,
-        })
+        let (mount, shared, channel) = (Arc::new(mount), Arc::clone(shared), self.channel);
+        Ok(Live { config, mount, device, tripwire, destroyed, can_resend, shared, ended, channel })
     }
 }
 
 fn write_pid_file(config: &Config) -> io::Result<()> {
-    match &config.pid_file {
-        Some(path) => writeln!(File::create(path)?, "{}", std::process::id()),
-        None => Ok(()),
-    }
+    config.pid_file.iter().try_for_each(|path| writeln!(File::create(path)?, "{}", std::process::id()))
 }
 
 /// Starts the reader threads.

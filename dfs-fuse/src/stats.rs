@@ -16,8 +16,19 @@ use parking_lot::Mutex;
 
 use crate::{clock, procfs};
 
+/// What serving a request a second time would do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Effect {
+    /// It changes nothing, so its caller can repeat it safely.
+    ReadOnly,
+    /// It can be served again after a client has crashed. Locks ended with that client's session.
+    Repeatable,
+    /// It must not be served twice.
+    Once,
+}
+
 macro_rules! kinds {
-    ($($name:ident = $label:literal,)*) => {
+    ($($name:ident = $label:literal, $effect:ident;)*) => {
         /// A kind of FUSE request.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub(crate) enum Kind {
@@ -33,46 +44,52 @@ macro_rules! kinds {
                     $(Kind::$name => $label,)*
                 }
             }
+
+            pub(crate) fn effect(self) -> Effect {
+                match self {
+                    $(Kind::$name => Effect::$effect,)*
+                }
+            }
         }
     };
 }
 
 kinds! {
-    Lookup = "lookup",
-    Forget = "forget",
-    Getattr = "getattr",
-    Setattr = "setattr",
-    Readlink = "readlink",
-    Mknod = "mknod",
-    Mkdir = "mkdir",
-    Unlink = "unlink",
-    Rmdir = "rmdir",
-    Symlink = "symlink",
-    Rename = "rename",
-    Link = "link",
-    Open = "open",
-    Create = "create",
-    Read = "read",
-    Write = "write",
-    Flush = "flush",
-    Release = "release",
-    Fsync = "fsync",
-    Fallocate = "fallocate",
-    Lseek = "lseek",
-    Copy = "copy_file_range",
-    Getlk = "getlk",
-    Setlk = "setlk",
-    Opendir = "opendir",
-    Readdir = "readdir",
-    Releasedir = "releasedir",
-    Fsyncdir = "fsyncdir",
-    Statfs = "statfs",
-    Setxattr = "setxattr",
-    Getxattr = "getxattr",
-    Listxattr = "listxattr",
-    Removexattr = "removexattr",
-    Ioctl = "ioctl",
-    Access = "access",
+    Lookup = "lookup", ReadOnly;
+    Forget = "forget", Repeatable;
+    Getattr = "getattr", ReadOnly;
+    Setattr = "setattr", Once;
+    Readlink = "readlink", ReadOnly;
+    Mknod = "mknod", Once;
+    Mkdir = "mkdir", Once;
+    Unlink = "unlink", Once;
+    Rmdir = "rmdir", Once;
+    Symlink = "symlink", Once;
+    Rename = "rename", Once;
+    Link = "link", Once;
+    Open = "open", ReadOnly;
+    Create = "create", Once;
+    Read = "read", ReadOnly;
+    Write = "write", Once;
+    Flush = "flush", Repeatable;
+    Release = "release", Repeatable;
+    Fsync = "fsync", Repeatable;
+    Fallocate = "fallocate", Once;
+    Lseek = "lseek", ReadOnly;
+    Copy = "copy_file_range", Once;
+    Getlk = "getlk", ReadOnly;
+    Setlk = "setlk", Repeatable;
+    Opendir = "opendir", ReadOnly;
+    Readdir = "readdir", ReadOnly;
+    Releasedir = "releasedir", Repeatable;
+    Fsyncdir = "fsyncdir", Repeatable;
+    Statfs = "statfs", ReadOnly;
+    Setxattr = "setxattr", Once;
+    Getxattr = "getxattr", ReadOnly;
+    Listxattr = "listxattr", ReadOnly;
+    Removexattr = "removexattr", Once;
+    Ioctl = "ioctl", Once;
+    Access = "access", ReadOnly;
 }
 
 /// The latency histograms by kind, and the pending requests.
@@ -93,10 +110,7 @@ struct Pending {
 
 /// A request's entry in the table of pending requests.
 #[derive(Debug)]
-pub(crate) struct Deferred {
-    waiting: RequestInfo,
-    number: u64,
-}
+pub(crate) struct Deferred(u64);
 
 /// A request that has no reply yet.
 #[derive(Clone, Copy, Debug)]
@@ -147,13 +161,13 @@ impl Stats {
         pending.next += 1;
         let number = pending.next;
         pending.table.insert(number, (waiting, pid));
-        Some(Deferred { waiting, number })
+        Some(Deferred(number))
     }
 
     /// Records the reply to a deferred request.
     pub(crate) fn finish_deferred(&self, deferred: Deferred) {
-        self.pending.lock().table.remove(&deferred.number);
-        self.record(deferred.waiting);
+        let entry = self.pending.lock().table.remove(&deferred.0);
+        entry.into_iter().for_each(|(waiting, _)| self.record(waiting));
     }
 
     /// Returns each pending request with its age in microseconds and its calling thread.
@@ -183,9 +197,7 @@ impl Stats {
 
     fn record(&self, waiting: RequestInfo) {
         let took = clock::now().saturating_duration_since(waiting.began);
-        if let Some(times) = self.times.get(waiting.kind as usize) {
-            times.took_us(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-        }
+        self.times[waiting.kind as usize].took_us(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Returns the histograms of the kinds that have completed at least once.

@@ -61,7 +61,7 @@ const CRASHES_MAX: u32 = 5;
 /// The attempts of a successor that cannot start, for example without memory or its credential. They take half a minute.
 const FAILURES_MAX: u32 = 20;
 
-#[derive(Debug)]
+#[derive(Default)]
 struct Supervisor {
     config: Config,
     origin: Option<Origin>,
@@ -91,7 +91,7 @@ struct Supervisor {
 pub(crate) fn run(config: Config, origin: Option<Origin>, report: Report) -> ExitCode {
     let mut supervisor = Supervisor::new(config, origin);
     if let Err(error) = supervisor.find_mount() {
-        report.failed(&in_words(error.as_ref()));
+        _ = report.send(&Outcome::Failed(in_words(error.as_ref())));
         return ExitCode::FAILURE;
     }
     supervisor.report = Some(report);
@@ -114,22 +114,7 @@ impl Supervisor {
         // `dfs doctor` cannot tell this process from the daemon, and would warn of its limit.
         dfs_daemon::descriptors::init();
         dfs_daemon::mountinfo::pin_namespace();
-        Supervisor {
-            store: config.fd_store.clone().map(Store::new),
-            config,
-            origin,
-            report: None,
-            held: None,
-            mounted: None,
-            signals: None,
-            is_stopping: false,
-            stop_signal: None,
-            pinged: None,
-            unreaped: Vec::new(),
-            crashes: 0,
-            failures: 0,
-            pause: Duration::ZERO,
-        }
+        Supervisor { store: config.fd_store.clone().map(Store::new), config, origin, ..Supervisor::default() }
     }
 
     /// Resolves the mount point, and takes the mount that the store holds for it.
@@ -152,10 +137,8 @@ impl Supervisor {
 
     fn supervise(mut self, mut running: Option<Client>) -> ExitCode {
         if self.config.foreground {
-            let caught = watch::catch_signals();
-            self.signals = caught
-                .inspect_err(|error| crate::print_error(&format!("cannot forward signals: {error}")))
-                .ok();
+            let warn = |error: &io::Error| crate::print_error(&format!("cannot forward signals: {error}"));
+            self.signals = watch::catch_signals().inspect_err(warn).ok();
         }
         if self.signals.is_none() {
             exec::unblock_signals();
@@ -207,7 +190,7 @@ impl Supervisor {
             // Without NotifyAccess=all, systemd ignores the client's own message.
             _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         }
-        if let Err(error) = report.forward(outcome) {
+        if let Err(error) = report.send(outcome) {
             self.log(Level::Error, &format!("cannot detach from the terminal: {error}"));
         }
     }

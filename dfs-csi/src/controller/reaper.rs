@@ -91,9 +91,8 @@ async fn purge_trash(cluster: &Cluster, dir: Ino) -> Result<()> {
         let page = cluster.leader.call(&ListTrash { dir, rest: Vec::new(), from }).await?;
         for batch in page.entries.chunks(TRASH_BATCH) {
             step("purge the trash");
-            unless_protected(
-                cluster.leader.call(&PurgeTrash { ids: batch.iter().map(|entry| entry.id).collect() }).await,
-            )?;
+            let ids = batch.iter().map(|entry| entry.id).collect();
+            unless_protected(cluster.leader.call(&PurgeTrash { ids }).await)?;
         }
         next = page.next;
     }

@@ -141,9 +141,8 @@ pub(super) async fn take(cluster: &Cluster, dir: &Path, name: Option<Name>) -> R
         Status::not_found(format!("{} was deleted meanwhile", dir.display()))
     } else if !created.unresponsive.is_empty() {
         let clients = created.unresponsive.join(", ");
-        Status::unavailable(format!(
-            "clients that may have buffered writes did not respond: {clients}; try again"
-        ))
+        let why = format!("clients that may have buffered writes did not respond: {clients}; try again");
+        Status::unavailable(why)
     } else {
         return Ok(created.snapshot);
     };

@@ -87,19 +87,15 @@ impl Parameters {
                     options.cold_after = Some(storage::age(value).map_err(|_| invalid(advice))?);
                 }
                 _ => {
-                    return Err(invalid(
-                        "the parameters goal, trashRetention, class, cold, coldAfter and coldClass",
-                    ));
+                    let known = "the parameters goal, trashRetention, class, cold, coldAfter and coldClass";
+                    return Err(invalid(known));
                 }
             }
         }
         let has_details = options.cold_after.is_some() || options.cold_class.is_some();
         let changes = options.changes().ok().filter(|_| options.cold.is_some() || !has_details);
-        parameters.storage = changes.ok_or_else(|| {
-            Status::invalid_argument(
-                "the parameters coldAfter and coldClass need a layout in cold, such as 4+2",
-            )
-        })?;
+        let why = "the parameters coldAfter and coldClass need a layout in cold, such as 4+2";
+        parameters.storage = changes.ok_or_else(|| Status::invalid_argument(why))?;
         Ok(parameters)
     }
 
@@ -158,9 +154,8 @@ impl Specification {
             Access::of(capability)?;
         }
         if !request.mutable_parameters.is_empty() {
-            return Err(Status::invalid_argument(
-                "mutable parameters are not supported; use a storage class",
-            ));
+            let why = "mutable parameters are not supported; use a storage class";
+            return Err(Status::invalid_argument(why));
         }
         let source = match request.volume_content_source.as_ref().map(|source| &source.r#type) {
             None => None,

@@ -120,9 +120,8 @@ pub(super) async fn expand(cluster: &Cluster, id: &VolumeId, capacity: Capacity)
     let limit = cluster.quota(ino).await?.limit;
     let bytes = limit.bytes.map(|bytes| bytes.max(capacity.quota().unwrap_or(0)));
     if !capacity.admits(bytes) {
-        return Err(
-            Status::out_of_range(format!("it has {}, and cannot shrink", describe(limit.bytes))).into()
-        );
+        let why = format!("it has {}, and cannot shrink", describe(limit.bytes));
+        return Err(Status::out_of_range(why).into());
     }
     // Also if it is unchanged: the reply proves that an earlier attempt is durable.
     set_quota(cluster, ino, Limit { bytes, ..limit }).await?;

@@ -36,17 +36,10 @@ fn set_attributes(tree: &OwnedFd, flags: u64) -> Result<(), Errno> {
         propagation: libc::MS_PRIVATE,
         userns_fd: 0,
     };
+    let (fd, flags, size) = (tree.as_raw_fd(), libc::AT_EMPTY_PATH, size_of_val(&attributes));
     // SAFETY: The descriptor is open, the path is a C string, and the size is that of `attributes`.
     checked(unsafe {
-        let (fd, size) = (tree.as_raw_fd(), size_of_val(&attributes));
-        libc::syscall(
-            libc::SYS_mount_setattr,
-            fd,
-            c"".as_ptr(),
-            libc::AT_EMPTY_PATH,
-            &raw const attributes,
-            size,
-        )
+        libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, &raw const attributes, size)
     })
 }
 

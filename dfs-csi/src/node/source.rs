@@ -30,10 +30,11 @@ impl Source {
         };
         let mount = match rustix::fs::open(mount, HANDLE, Mode::empty()) {
             Err(Errno::NOENT | Errno::NOTDIR) => return Err(not_mounted()),
-            opened => {
-                Some(Mount::of(opened.map_err(unhealthy)?)?).filter(Mount::is_dfs).ok_or_else(not_mounted)?
-            }
+            opened => Mount::of(opened.map_err(unhealthy)?)?,
         };
+        if !mount.entry.is_dfs() {
+            return Err(not_mounted());
+        }
         let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         let opened =
             rustix::fs::openat2(&mount.fd, Path::new(".").join(path), HANDLE, Mode::empty(), confined);

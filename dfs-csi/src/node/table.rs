@@ -19,14 +19,8 @@ impl Mount {
     pub(super) fn of(fd: OwnedFd) -> Result<Mount> {
         let id = mount_id(&fd)?;
         let entry = entries()?.into_iter().find(|entry| entry.id == id);
-        Ok(Mount {
-            fd,
-            entry: entry.ok_or_else(|| Status::aborted("a mount was removed meanwhile; try again"))?,
-        })
-    }
-
-    pub(super) fn is_dfs(&self) -> bool {
-        self.entry.is_dfs()
+        let entry = entry.ok_or_else(|| Status::aborted("a mount was removed meanwhile; try again"))?;
+        Ok(Mount { fd, entry })
     }
 }
 

@@ -66,7 +66,7 @@ impl Target {
         match self.mounted()? {
             None => Ok(Plan::Mount),
             Some(mount) if source.is_bound_as(&mount, access)? => Ok(Plan::Keep),
-            Some(mount) if mount.is_dfs() && health::is_dead(&mount.fd) => Ok(Plan::Replace),
+            Some(mount) if mount.entry.is_dfs() && health::is_dead(&mount.fd) => Ok(Plan::Replace),
             Some(_) => {
                 Err(Status::already_exists("the target has another mount, or this one with other options"))
             }
@@ -114,12 +114,12 @@ impl Target {
         let path = Path::new("/proc/self/fd").join(self.parent.as_raw_fd().to_string()).join(&self.name);
         for _ in 0..STACKED_MAX {
             let Some(mount) = self.mounted()? else { return Ok(()) };
-            if !mount.is_dfs() {
+            if !mount.entry.is_dfs() {
                 let why = format!("the target has a mount of type {}; unmount it", mount.entry.fs_type);
                 return Err(Status::failed_precondition(why));
             }
             let unmounted = dfs_daemon::mount_point::unmount(&path, UnmountFlags::DETACH);
-            let errno = |error| rustix::io::Errno::from_io_error(&error).unwrap_or(rustix::io::Errno::IO);
+            let errno = |error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
             unmounted.map_err(|error| failed("unmount the target", errno(error)))?;
         }
         Err(Status::aborted("the target has further mounts; try again"))

@@ -58,10 +58,8 @@ impl Shared {
     /// Makes this node the writer of `source`, or fails. This blocks while the mount hangs.
     pub(super) fn acquire(&self, source: &Source, dir: &Path) -> Result<OwnedMutexGuard<Writers>> {
         let mut writers = Arc::clone(&self.0).blocking_lock_owned();
-        let (name, root) = (
-            hashed(&dir.to_string_lossy()),
-            source.root.components().as_path().to_string_lossy().into_owned(),
-        );
+        let name = hashed(&dir.to_string_lossy());
+        let root = source.root.components().as_path().to_string_lossy().into_owned();
         match rustix::fs::mkdirat(&source.mount.fd, WRITERS, Mode::RWXU) {
             // No pod can write through a read-only mount.
             Err(Errno::ROFS) => return Ok(writers),

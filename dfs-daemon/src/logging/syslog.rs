@@ -9,16 +9,10 @@ use libc::c_int;
 #[derive(Debug)]
 pub(super) struct Syslog;
 
-impl Syslog {
-    pub(super) fn open(name: &'static CStr) -> Syslog {
-        open(name);
-        Syslog
-    }
-}
-
-fn open(name: &'static CStr) {
+pub(super) fn open(name: &'static CStr) -> Syslog {
     // SAFETY: the identity is a static string, which syslog keeps a pointer to.
     unsafe { libc::openlog(name.as_ptr(), libc::LOG_PID, libc::LOG_DAEMON) };
+    Syslog
 }
 
 /// Logs one line from a process that has no logger.

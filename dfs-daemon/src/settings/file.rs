@@ -68,11 +68,8 @@ pub(super) fn read(path: &Path, command: &Command) -> Result<Vec<Entry>, FileErr
     for (key, value) in &table {
         let entry = entry(path, command, key, value)?;
         if let Some(first) = entries.iter().find(|first| first.id == entry.id) {
-            return Err(FileError::Duplicate {
-                path: path.to_owned(),
-                first: first.key.clone(),
-                second: entry.key,
-            });
+            let (first, second) = (first.key.clone(), entry.key);
+            return Err(FileError::Duplicate { path: path.to_owned(), first, second });
         }
         entries.push(entry);
     }
@@ -99,18 +96,10 @@ fn entry(path: &Path, command: &Command, key: &str, value: &Value) -> Result<Ent
         key: key.to_owned(),
         known: known(command).map(key_of).collect::<Vec<_>>().join(", "),
     })?;
-    let kind = |wanted| FileError::Kind {
-        path: path.to_owned(),
-        key: key.to_owned(),
-        found: name_of(value),
-        wanted,
-    };
-    let shown = match arg.get_long() {
-        Some(long) => format!("--{long}"),
-        None => {
-            format!("<{}>", arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str()))
-        }
-    };
+    let found = name_of(value);
+    let kind = |wanted| FileError::Kind { path: path.to_owned(), key: key.to_owned(), found, wanted };
+    let operand = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
+    let shown = arg.get_long().map_or_else(|| format!("<{operand}>"), |long| format!("--{long}"));
     let (mut options, mut operands) = (Vec::new(), Vec::new());
     if matches!(arg.get_action(), ArgAction::SetTrue) {
         if switch(value).ok_or_else(|| kind("true or false"))? {

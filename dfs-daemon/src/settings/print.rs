@@ -47,9 +47,8 @@ fn value(arg: &Arg, matches: &ArgMatches) -> Option<Value> {
     if matches!(arg.get_action(), ArgAction::SetTrue) {
         return matches.try_get_one::<bool>(id).ok().flatten().map(|set| Value::Boolean(*set));
     }
-    let raw: Vec<String> =
-        matches.try_get_raw(id).ok().flatten()?.map(|raw| raw.to_string_lossy().into_owned()).collect();
-    let mut values = raw.into_iter().map(|text| match text.parse() {
+    let raw = matches.try_get_raw(id).ok().flatten()?.map(|raw| raw.to_string_lossy().into_owned());
+    let mut values = raw.map(|text| match text.parse() {
         Ok(number) if is_number(arg) => Value::Integer(number),
         Ok(_) | Err(_) => Value::String(text),
     });

@@ -4,9 +4,11 @@
 //! - serves direct reads of compressed data from the page cache.
 
 use std::fs::File;
+use std::io;
 use std::num::NonZeroU64;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
@@ -30,7 +32,7 @@ const SHORT_PARTS: u64 = 5;
 /// The largest unit of the page cache. The kernel evicts only those that lie wholly within a range.
 const FOLIO_MAX: u64 = 2 << 20;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Btrfs {
     /// The kernel's count of the bytes that dirty data will take.
     dirty: Option<File>,
@@ -42,22 +44,21 @@ pub(super) struct Btrfs {
     compresses: AtomicBool,
 }
 
+/// Returns the sysfs directory of the btrfs that holds `dir`. The caller must have checked that it is a btrfs.
+pub fn sysfs_dir(dir: impl AsFd) -> Option<PathBuf> {
+    let mut info = [0_u8; 1024];
+    // SAFETY: the call accesses one `btrfs_ioctl_fs_info_args`, which has this size.
+    unsafe { ioctl(dir, Updater::<FS_INFO, _>::new(&mut info)) }.ok()?;
+    // Bytes 16 to 31 are the filesystem's UUID.
+    let mut uuid = format!("{:032x}", u128::from_be_bytes(*info[16..].first_chunk()?));
+    [20, 16, 12, 8].into_iter().for_each(|at| uuid.insert(at, '-'));
+    Some(format!("/sys/fs/btrfs/{uuid}").into())
+}
+
 impl Btrfs {
     pub(super) fn new(dir: &OwnedFd) -> Btrfs {
-        let mut info = [0_u8; 1024];
-        // SAFETY: the call accesses one `btrfs_ioctl_fs_info_args`, which has this size.
-        let dirty = unsafe { ioctl(dir, Updater::<FS_INFO, _>::new(&mut info)) }.ok().and_then(|()| {
-            let mut uuid = format!("{:032x}", u128::from_be_bytes(*info[16..].first_chunk()?));
-            [20, 16, 12, 8].into_iter().for_each(|at| uuid.insert(at, '-'));
-            File::open(format!("/sys/fs/btrfs/{uuid}/allocation/data/bytes_may_use")).ok()
-        });
-        Btrfs {
-            dirty,
-            has_freed: AtomicBool::new(false),
-            committing: Mutex::new(()),
-            ballast: Mutex::new(None),
-            compresses: AtomicBool::new(is_compression_on(dir)),
-        }
+        let dirty = sysfs_dir(dir).and_then(|at| File::open(at.join("allocation/data/bytes_may_use")).ok());
+        Btrfs { dirty, compresses: AtomicBool::new(is_compression_on(dir)), ..Btrfs::default() }
     }
 
     pub(super) fn compresses(&self) -> bool {
@@ -69,16 +70,10 @@ impl Btrfs {
     }
 
     /// Corrects the result of `query`, which is statvfs.
-    pub(super) fn space(
-        &self,
-        dir: &OwnedFd,
-        query: impl Fn() -> std::io::Result<Space>,
-    ) -> std::io::Result<Space> {
+    pub(super) fn space(&self, dir: &OwnedFd, query: impl Fn() -> io::Result<Space>) -> io::Result<Space> {
         let corrected = || {
-            query().map(|space| Space {
-                free: space.free.saturating_sub(self.dirty_bytes().unwrap_or(0)),
-                ..space
-            })
+            let Space { total, free } = query()?;
+            io::Result::Ok(Space { total, free: free.saturating_sub(self.dirty_bytes().unwrap_or(0)) })
         };
         let space = corrected()?;
         if space.free >= space.total / SHORT_PARTS {

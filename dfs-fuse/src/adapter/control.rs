@@ -12,6 +12,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::Shared;
 use crate::procfs::{self, Capability};
+use crate::supervise::Channel;
 
 /// The progress of the last restart.
 #[derive(Default)]
@@ -20,15 +21,9 @@ pub(crate) struct Control {
     state: Mutex<(bool, Option<String>)>,
     requested: Notify,
     unmount: Mutex<Option<oneshot::Sender<Unmounting>>>,
-    has_supervisor: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub(crate) supervisor: OnceLock<Channel>,
     records_callers: AtomicBool,
     callers: Mutex<HashSet<u32>>,
-}
-
-impl std::fmt::Debug for Control {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Control").field("state", &self.state).finish_non_exhaustive()
-    }
 }
 
 /// Keeps the kernel's unmount waiting while it lives.
@@ -65,10 +60,6 @@ impl Control {
 
     pub(crate) fn end(&self, error: Option<String>) {
         *self.state.lock() = (false, error);
-    }
-
-    pub(crate) fn watch_supervisor(&self, is_alive: impl Fn() -> bool + Send + Sync + 'static) {
-        _ = self.has_supervisor.set(Box::new(is_alive));
     }
 
     /// Returns the result of `work`, and the threads that sent requests meanwhile.
@@ -111,7 +102,7 @@ impl Shared {
     pub(super) fn status(&self) -> Result<Vec<u8>, Errno> {
         let state = self.control.state.lock();
         let (version, attempt) = (env!("CARGO_PKG_VERSION").to_owned(), self.saved.restart_attempts());
-        let supervisor_lives = self.control.has_supervisor.get().map(|has| has());
+        let supervisor_lives = self.control.supervisor.get().map(Channel::is_open);
         let status = Status {
             version,
             pid: std::process::id(),

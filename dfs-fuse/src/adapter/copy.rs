@@ -4,11 +4,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use dfs_client::Caller;
 use fuser::{Errno, FileHandle, ReplyCopyFileRange};
 use tokio::sync::oneshot;
 
-use super::Shared;
+use super::Context;
 use super::privileges::DataChange;
 
 /// The most bytes copied per call. It bounds the delay of a signal. The application copies the rest by calling again.
@@ -21,13 +20,8 @@ pub(crate) struct Position {
     pub(crate) offset: u64,
 }
 
-pub(crate) fn copy(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    (from, to): (Position, Position),
-    len: u64,
-    reply: ReplyCopyFileRange,
-) {
+pub(super) fn copy(cx: Context<'_>, from: Position, to: Position, len: u64, reply: ReplyCopyFileRange) {
+    let Context { shared, caller, .. } = cx;
     let files = shared.files.get(from.fh.0).zip(shared.files.get(to.fh.0));
     let Some((source, target)) = files else { return reply.error(Errno::EBADF) };
     let fs = Arc::clone(shared);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use dfs_client::fs::common::READ;
-use dfs_client::{CachedAttr, Caller, Error, LeaseStamp};
+use dfs_client::{CachedAttr, Error, LeaseStamp};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::listing::{Fill, Line, OpenDir, Sink};
 use super::readdir_cache::CacheUse;
 use super::tasks::Interrupts;
-use super::{GENERATION, Shared, empty};
+use super::{Context, GENERATION, Shared, empty};
 use crate::clock;
 use crate::device::RESENT;
 use crate::inodes::{CHANGE_RETENTION, NameHash};
@@ -25,7 +25,7 @@ use crate::saved::{Entry, flag};
 /// The size of `struct fuse_direntplus` with the longest name.
 const ENTRY_BYTES_MAX: usize = 152 + 256;
 
-pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
+pub(super) fn opendir(Context { shared, caller, ino }: Context<'_>, flags: i32, reply: ReplyOpen) {
     shared.client.note_dir_opened(ino, caller.pid);
     let request = Interrupts::current() & !RESENT;
     if !shared.is_mapped(caller) {
@@ -155,22 +155,17 @@ impl Sink for Filling<'_> {
 /// A reply that the operation fills, or that gets an error if the operation is abandoned.
 type Slot = Arc<Mutex<Option<ReplyDirectoryPlus>>>;
 
-pub(crate) fn readdir(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    fh: FileHandle,
-    offset: u64,
-    mut reply: ReplyDirectoryPlus,
-) {
+pub(super) fn readdir(cx: Context<'_>, fh: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
+    let Context { shared, caller, .. } = cx;
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
     shared.callbacks.listing_begins(dir.dir.ino());
     let request = ReaddirRequest { offset, began: clock::now(), viewer: caller.uid };
-    if fill_at_once(shared, &dir, request, &mut reply) {
+    if request.fill_at_once(shared, &dir, &mut reply) {
         return reply.ok();
     }
     let slot: Slot = Arc::new(Mutex::new(Some(reply)));
     let (lister, other) = (Arc::clone(shared), Arc::clone(&slot));
-    shared.tasks.run(caller.pid, async move { list(&lister, &dir, request, &slot).await }, move |result| {
+    shared.tasks.run(caller.pid, async move { request.list(&lister, &dir, &slot).await }, move |result| {
         if let (Err(code), Some(reply)) = (result, other.lock().take()) {
             reply.error(code);
         }
@@ -186,100 +181,84 @@ struct ReaddirRequest {
     viewer: u32,
 }
 
-fn fill(
-    shared: &Shared,
-    dir: &OpenDir,
-    request: ReaddirRequest,
-    restart: bool,
-    reply: &mut ReplyDirectoryPlus,
-) -> Fill {
-    let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: request.viewer, name_ttl: None };
-    dir.listing.lock().fill((&shared.offsets, request.offset), restart, request.began, &mut filling)
-}
-
-/// Fills the reply from entries that are already fetched. Returns whether they sufficed.
-fn fill_at_once(
-    shared: &Shared,
-    dir: &OpenDir,
-    request: ReaddirRequest,
-    reply: &mut ReplyDirectoryPlus,
-) -> bool {
-    // A read from the start, as after rewinddir(3), must show the current contents.
-    if request.offset == 0 || dir.has_cached_unleased.load(Ordering::SeqCst) {
-        return false;
+impl ReaddirRequest {
+    fn fill(self, shared: &Shared, dir: &OpenDir, restart: bool, reply: &mut ReplyDirectoryPlus) -> Fill {
+        let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: self.viewer, name_ttl: None };
+        dir.listing.lock().fill((&shared.offsets, self.offset), restart, self.began, &mut filling)
     }
-    match fill(shared, dir, request, false, reply) {
-        Fill::Done => true,
-        Fill::Verify { .. } => false,
-        Fill::Fetch { cookie } => {
-            let called = clock::now();
-            let Some(page) = shared.client.try_readdir(&dir.dir, cookie) else { return false };
-            dir.listing.lock().fetched(cookie, page, called);
-            fill(shared, dir, request, false, reply) == Fill::Done
+
+    /// Fills the reply from entries that are already fetched. Returns whether they sufficed.
+    fn fill_at_once(self, shared: &Shared, dir: &OpenDir, reply: &mut ReplyDirectoryPlus) -> bool {
+        // A read from the start, as after rewinddir(3), must show the current contents.
+        if self.offset == 0 || dir.has_cached_unleased.load(Ordering::SeqCst) {
+            return false;
         }
-    }
-}
-
-/// Fetches missing entries and attributes until the reply can be sent.
-async fn list(
-    shared: &Arc<Shared>,
-    dir: &OpenDir,
-    request: ReaddirRequest,
-    slot: &Slot,
-) -> Result<(), Error> {
-    let mut restart = request.offset == 0;
-    if restart && dir.notes_access {
-        Box::pin(shared.access(dir.dir.ino())).await;
-    }
-    if !restart && dir.has_cached_unleased.load(Ordering::SeqCst) {
-        // The kernel would serve a rewind from them while the mtime is the same. It uses its cache only after a further request.
-        Box::pin(shared.callbacks.invalidate_listing(dir.dir.ino())).await;
-        dir.has_cached_unleased.store(false, Ordering::SeqCst);
-    }
-    loop {
-        let missing = {
-            let mut slot = slot.lock();
-            let Some(reply) = slot.as_mut() else { return Ok(()) };
-            let missing = fill(shared, dir, request, restart, reply);
-            if missing == Fill::Done {
-                if let Some(reply) = slot.take() {
-                    reply.ok();
-                }
-                return Ok(());
-            }
-            missing
-        };
-        match missing {
-            Fill::Done => return Ok(()),
+        match self.fill(shared, dir, false, reply) {
+            Fill::Done => true,
+            Fill::Verify { .. } => false,
             Fill::Fetch { cookie } => {
                 let called = clock::now();
-                let page = shared.client.readdir(&dir.dir, cookie).await?;
-                if cookie == 0 && dir.caches {
-                    let left = |dir, stamp| shared.name_ttl(dir, stamp);
-                    shared.readdir_cache.fill_begins(dir.dir.ino(), page.told, left);
-                    dir.has_cached_unleased.fetch_or(page.told == LeaseStamp::default(), Ordering::SeqCst);
-                }
+                let Some(page) = shared.client.try_readdir(&dir.dir, cookie) else { return false };
                 dir.listing.lock().fetched(cookie, page, called);
-                restart = false;
+                self.fill(shared, dir, false, reply) == Fill::Done
             }
-            Fill::Verify { ino } => {
-                let attr = match shared.client.getattr(ino).await {
-                    Ok(attr) => Some(attr),
-                    Err(Error::NotFound | Error::Stale) => None,
-                    Err(error) => return Err(error),
-                };
-                if let Some(attr) = &attr {
-                    shared.pages.before_attrs(attr).await;
+        }
+    }
+
+    /// Fetches missing entries and attributes until the reply can be sent.
+    async fn list(self, shared: &Arc<Shared>, dir: &OpenDir, slot: &Slot) -> Result<(), Error> {
+        let mut restart = self.offset == 0;
+        if restart && dir.notes_access {
+            Box::pin(shared.access(dir.dir.ino())).await;
+        }
+        if !restart && dir.has_cached_unleased.load(Ordering::SeqCst) {
+            // The kernel would serve a rewind from them while the mtime is the same. It uses its cache only after a further request.
+            Box::pin(shared.callbacks.invalidate_listing(dir.dir.ino())).await;
+            dir.has_cached_unleased.store(false, Ordering::SeqCst);
+        }
+        loop {
+            let missing = {
+                let mut slot = slot.lock();
+                let Some(reply) = slot.as_mut() else { return Ok(()) };
+                let missing = self.fill(shared, dir, restart, reply);
+                if let Some(reply) = slot.take_if(|_| missing == Fill::Done) {
+                    reply.ok();
                 }
-                dir.listing.lock().verified(ino, attr);
+                missing
+            };
+            match missing {
+                Fill::Done => return Ok(()),
+                Fill::Fetch { cookie } => {
+                    let called = clock::now();
+                    let page = shared.client.readdir(&dir.dir, cookie).await?;
+                    if cookie == 0 && dir.caches {
+                        let left = |dir, stamp| shared.name_ttl(dir, stamp);
+                        shared.readdir_cache.fill_begins(dir.dir.ino(), page.told, left);
+                        dir.has_cached_unleased
+                            .fetch_or(page.told == LeaseStamp::default(), Ordering::SeqCst);
+                    }
+                    dir.listing.lock().fetched(cookie, page, called);
+                    restart = false;
+                }
+                Fill::Verify { ino } => {
+                    let attr = match shared.client.getattr(ino).await {
+                        Ok(attr) => Some(attr),
+                        Err(Error::NotFound | Error::Stale) => None,
+                        Err(error) => return Err(error),
+                    };
+                    if let Some(attr) = &attr {
+                        shared.pages.before_attrs(attr).await;
+                    }
+                    dir.listing.lock().verified(ino, attr);
+                }
             }
         }
     }
 }
 
-pub(crate) fn fsyncdir(shared: &Arc<Shared>, pid: u32, fh: FileHandle, reply: ReplyEmpty) {
+pub(super) fn fsyncdir(Context { shared, caller, .. }: Context<'_>, fh: FileHandle, reply: ReplyEmpty) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
     let client = shared.client.clone();
-    client.note_dir_synced(dir.dir.ino(), pid);
-    shared.tasks.run(pid, async move { client.fsyncdir(&dir.dir).await }, empty(reply));
+    client.note_dir_synced(dir.dir.ino(), caller.pid);
+    shared.tasks.run(caller.pid, async move { client.fsyncdir(&dir.dir).await }, empty(reply));
 }

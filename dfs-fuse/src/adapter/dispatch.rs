@@ -2,9 +2,9 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use dfs_client::Caller;
 use dfs_daemon::mount_cache::WARM;
 use dfs_proto::relay::{RECEIVE, SEND};
 use fuser::{
@@ -16,20 +16,15 @@ use fuser::{
 };
 
 use super::attr::{self, new_mode};
-use super::entries::{self, AttrReply};
-use super::{Adapter, copy, dirs, files, flags, init, locks, relay, space, squash, syncfs, writes, xattrs};
+use super::entries::{self, AttrReply, NewNode};
+use super::{
+    Adapter, caller, copy, dirs, files, flags, init, locks, relay, space, squash, syncfs, writes, xattrs,
+};
 use crate::stats::Kind;
-
-/// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`Owner`].
-fn caller(req: &Request) -> Caller {
-    const NOBODY: u32 = 65_534;
-    Caller { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() }
-}
 
 impl Filesystem for Adapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let shared = &self.shared;
-        self.acls = init::negotiate(config, shared.max_background, shared.locks, shared.default_permissions);
+        self.acls = init::negotiate(config, &self.shared.options);
         Ok(())
     }
 
@@ -46,20 +41,16 @@ impl Filesystem for Adapter {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.guarded(req, Kind::Lookup, parent, || {
-            entries::lookup(&self.shared, caller(req), self.inode(parent), name, reply)
-        });
+        self.guarded(req, Kind::Lookup, parent, |cx| entries::lookup(cx, name, reply));
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
         // One request may carry thousands of forgets.
-        self.counted(Kind::Forget, ino, || self.shared.drop_references(ino, nlookup));
+        self.counted(Kind::Forget, ino, |_| self.shared.drop_references(ino, nlookup));
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        self.guarded(req, Kind::Getattr, ino, || {
-            entries::getattr(&self.shared, caller(req), self.inode(ino), fh, AttrReply::Stat(reply))
-        });
+        self.guarded(req, Kind::Getattr, ino, |cx| entries::getattr(cx, fh, AttrReply::Stat(reply)));
     }
 
     fn statx(
@@ -70,9 +61,7 @@ impl Filesystem for Adapter {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        self.guarded(req, Kind::Getattr, ino, || {
-            entries::getattr(&self.shared, caller(req), self.inode(ino), None, AttrReply::Statx(reply))
-        });
+        self.guarded(req, Kind::Getattr, ino, |cx| entries::getattr(cx, None, AttrReply::Statx(reply)));
     }
 
     fn setattr(
@@ -84,16 +73,13 @@ impl Filesystem for Adapter {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        self.guarded(req, Kind::Setattr, ino, || {
-            let set = entries::set_attrs(changes);
-            entries::setattr(&self.shared, caller(req), self.inode(ino), fh, set, kill_suid_gid, reply);
+        self.guarded(req, Kind::Setattr, ino, |cx| {
+            entries::setattr(cx, fh, entries::set_attrs(changes), kill_suid_gid, reply)
         });
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
-        self.guarded(req, Kind::Readlink, ino, || {
-            entries::readlink(&self.shared, caller(req), self.inode(ino), reply)
-        });
+        self.guarded(req, Kind::Readlink, ino, |cx| entries::readlink(cx, reply));
     }
 
     fn mknod(
@@ -109,9 +95,9 @@ impl Filesystem for Adapter {
         _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.guarded(req, Kind::Mknod, parent, || {
-            let node = attr::mknod_kind(kind).map(|kind| (kind, new_mode(mode, umask), rdev));
-            entries::mknod(&self.shared, caller(req), self.inode(parent), name, node, reply)
+        self.guarded(req, Kind::Mknod, parent, |cx| match attr::mknod_kind(kind) {
+            Some(kind) => entries::make(cx, name, NewNode::Other(kind, new_mode(mode, umask), rdev), reply),
+            None => reply.error(Errno::EINVAL),
         });
     }
 
@@ -126,22 +112,16 @@ impl Filesystem for Adapter {
         _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.guarded(req, Kind::Mkdir, parent, || {
-            let mode = new_mode(mode, umask);
-            entries::mkdir(&self.shared, caller(req), self.inode(parent), name, mode, reply)
-        });
+        let node = NewNode::Dir(new_mode(mode, umask));
+        self.guarded(req, Kind::Mkdir, parent, |cx| entries::make(cx, name, node, reply));
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Unlink, parent, || {
-            entries::unlink(&self.shared, caller(req), self.inode(parent), name, reply)
-        });
+        self.guarded(req, Kind::Unlink, parent, |cx| entries::unlink(cx, name, reply));
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Rmdir, parent, || {
-            entries::rmdir(&self.shared, caller(req), self.inode(parent), name, reply)
-        });
+        self.guarded(req, Kind::Rmdir, parent, |cx| entries::rmdir(cx, name, reply));
     }
 
     fn symlink(
@@ -154,8 +134,8 @@ impl Filesystem for Adapter {
         _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.guarded(req, Kind::Symlink, parent, || {
-            entries::symlink(&self.shared, caller(req), self.inode(parent), name, target, reply)
+        self.guarded(req, Kind::Symlink, parent, |cx| {
+            entries::make(cx, name, NewNode::Symlink(target.as_os_str().as_bytes().to_vec()), reply)
         });
     }
 
@@ -170,23 +150,17 @@ impl Filesystem for Adapter {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (from, to) = ((self.inode(parent), name), (self.inode(newparent), newname));
-        self.guarded(req, Kind::Rename, parent, || {
-            entries::rename(&self.shared, caller(req), from, to, flags, reply)
-        });
+        let to = (self.inode(newparent), newname);
+        self.guarded(req, Kind::Rename, parent, |cx| entries::rename(cx, name, to, flags, reply));
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let to = (self.inode(newparent), newname);
-        self.guarded(req, Kind::Link, ino, || {
-            entries::link(&self.shared, caller(req), self.inode(ino), to, reply)
-        });
+        self.guarded(req, Kind::Link, ino, |cx| entries::link(cx, to, reply));
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        self.guarded(req, Kind::Open, ino, || {
-            files::open(&self.shared, caller(req), self.inode(ino), flags.0, reply)
-        });
+        self.guarded(req, Kind::Open, ino, |cx| files::open(cx, flags.0, reply));
     }
 
     fn create(
@@ -202,10 +176,8 @@ impl Filesystem for Adapter {
         _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.guarded(req, Kind::Create, parent, || {
-            let mode = new_mode(mode, umask);
-            files::create(&self.shared, caller(req), self.inode(parent), name, (mode, flags.0), reply)
-        });
+        let mode = new_mode(mode, umask);
+        self.guarded(req, Kind::Create, parent, |cx| files::create(cx, name, mode, flags.0, reply));
     }
 
     fn tmpfile(
@@ -220,10 +192,8 @@ impl Filesystem for Adapter {
         _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.guarded(req, Kind::Create, parent, || {
-            let mode = new_mode(mode, umask);
-            files::create_unnamed(&self.shared, caller(req), self.inode(parent), (mode, flags.0), reply)
-        });
+        let mode = new_mode(mode, umask);
+        self.guarded(req, Kind::Create, parent, |cx| files::create_unnamed(cx, mode, flags.0, reply));
     }
 
     fn ioctl(
@@ -239,11 +209,11 @@ impl Filesystem for Adapter {
     ) {
         // Files and directories number their handles separately.
         let is_dir = flags.contains(IoctlFlags::FUSE_IOCTL_DIR);
-        self.guarded(req, Kind::Ioctl, ino, || match command {
-            SEND if is_dir => relay::send(&self.shared, caller(req), (self.inode(ino), fh), input, reply),
-            RECEIVE if is_dir => relay::receive(&self.shared, caller(req), fh, input, reply),
-            WARM if !is_dir => super::warm::ioctl(&self.shared, caller(req), fh, input, reply),
-            _ => flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply),
+        self.guarded(req, Kind::Ioctl, ino, |cx| match command {
+            SEND if is_dir => relay::send(cx, fh, input, reply),
+            RECEIVE if is_dir => relay::receive(cx, fh, input, reply),
+            WARM if !is_dir => super::warm::ioctl(cx, fh, input, reply),
+            _ => flags::ioctl(cx, command, input, reply),
         });
     }
 
@@ -260,8 +230,8 @@ impl Filesystem for Adapter {
     ) {
         // Only direct reads carry a lock owner.
         let fills_pages = lock_owner.is_none();
-        self.guarded(req, Kind::Read, ino, || {
-            files::read(&self.shared, req.pid(), fh, offset, size, (fills_pages, flags.0), reply)
+        self.guarded(req, Kind::Read, ino, |cx| {
+            files::read(cx, fh, offset, size, (fills_pages, flags.0), reply)
         });
     }
 
@@ -282,11 +252,11 @@ impl Filesystem for Adapter {
         let request = writes::Request { caller: caller(req), fh, offset, drops_privileges, flags: flags.0 };
         let serve = if mapped { writes::write_back } else { writes::write };
         // Repeated writeback stores the page's content again, which changes nothing.
-        self.guarded_as(req, Kind::Write, mapped, ino, || serve(&self.shared, request, data, reply));
+        self.guarded_as(req, Kind::Write, mapped, ino, |cx| serve(cx.shared, request, data, reply));
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Flush, ino, || files::flush(&self.shared, req.pid(), fh, owner, reply));
+        self.guarded(req, Kind::Flush, ino, |cx| files::flush(cx, fh, owner, reply));
     }
 
     fn getlk(
@@ -301,7 +271,7 @@ impl Filesystem for Adapter {
         reply: ReplyLock,
     ) {
         let lock = locks::Lock { owner: owner.0, start, end, typ, process: 0 };
-        self.guarded(req, Kind::Getlk, ino, || locks::test(&self.shared, req.pid(), fh, lock, reply));
+        self.guarded(req, Kind::Getlk, ino, |cx| locks::test(cx, fh, lock, reply));
     }
 
     fn setlk(
@@ -318,7 +288,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let lock = locks::Lock { owner: owner.0, start, end, typ, process: pid };
-        self.guarded(req, Kind::Setlk, ino, || locks::set(&self.shared, caller(req), fh, lock, sleep, reply));
+        self.guarded(req, Kind::Setlk, ino, |cx| locks::set(cx, fh, lock, sleep, reply));
     }
 
     fn flock(
@@ -332,9 +302,7 @@ impl Filesystem for Adapter {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        self.guarded(req, Kind::Setlk, ino, || {
-            locks::flock(&self.shared, caller(req), fh, typ, sleep, reply)
-        });
+        self.guarded(req, Kind::Setlk, ino, |cx| locks::flock(cx, fh, typ, sleep, reply));
     }
 
     fn release(
@@ -347,11 +315,11 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.guarded(req, Kind::Release, ino, || files::release(&self.shared, fh, reply));
+        self.guarded(req, Kind::Release, ino, |cx| files::release(cx.shared, fh, reply));
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Fsync, ino, || files::fsync(&self.shared, req.pid(), fh, datasync, reply));
+        self.guarded(req, Kind::Fsync, ino, |cx| files::fsync(cx, fh, datasync, reply));
     }
 
     fn fallocate(
@@ -364,9 +332,8 @@ impl Filesystem for Adapter {
         mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        self.guarded(req, Kind::Fallocate, ino, || {
-            space::fallocate(&self.shared, caller(req), fh, (offset, length), mode.bits(), reply)
-        });
+        let range = (offset, length);
+        self.guarded(req, Kind::Fallocate, ino, |cx| space::fallocate(cx, fh, range, mode.bits(), reply));
     }
 
     fn copy_file_range(
@@ -384,9 +351,7 @@ impl Filesystem for Adapter {
     ) {
         let from = copy::Position { fh: fh_in, offset: offset_in };
         let to = copy::Position { fh: fh_out, offset: offset_out };
-        self.guarded(req, Kind::Copy, ino_in, || {
-            copy::copy(&self.shared, caller(req), (from, to), len, reply)
-        });
+        self.guarded(req, Kind::Copy, ino_in, |cx| copy::copy(cx, from, to, len, reply));
     }
 
     fn lseek(
@@ -398,15 +363,11 @@ impl Filesystem for Adapter {
         whence: Whence,
         reply: ReplyLseek,
     ) {
-        self.guarded(req, Kind::Lseek, ino, || {
-            space::seek(&self.shared, req.pid(), fh, (offset, whence), reply)
-        });
+        self.guarded(req, Kind::Lseek, ino, |cx| space::seek(cx, fh, offset, whence, reply));
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        self.guarded(req, Kind::Opendir, ino, || {
-            dirs::opendir(&self.shared, caller(req), self.inode(ino), flags.0, reply)
-        });
+        self.guarded(req, Kind::Opendir, ino, |cx| dirs::opendir(cx, flags.0, reply));
     }
 
     fn readdirplus(
@@ -417,31 +378,27 @@ impl Filesystem for Adapter {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        self.guarded(req, Kind::Readdir, ino, || dirs::readdir(&self.shared, caller(req), fh, offset, reply));
+        self.guarded(req, Kind::Readdir, ino, |cx| dirs::readdir(cx, fh, offset, reply));
     }
 
     fn releasedir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Releasedir, ino, || dirs::releasedir(&self.shared, fh, reply));
+        self.guarded(req, Kind::Releasedir, ino, |cx| dirs::releasedir(cx.shared, fh, reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Fsyncdir, ino, || dirs::fsyncdir(&self.shared, req.pid(), fh, reply));
+        self.guarded(req, Kind::Fsyncdir, ino, |cx| dirs::fsyncdir(cx, fh, reply));
     }
 
     fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Fsyncdir, ino, || syncfs::syncfs(&self.shared, req.pid(), reply));
+        self.guarded(req, Kind::Fsyncdir, ino, |cx| syncfs::syncfs(cx, reply));
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Access, ino, || {
-            squash::access(&self.shared, caller(req), self.inode(ino), mask.bits(), reply)
-        });
+        self.guarded(req, Kind::Access, ino, |cx| squash::access(cx, mask.bits(), reply));
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.guarded(req, Kind::Statfs, ino, || {
-            entries::statfs(&self.shared, req.pid(), self.inode(ino), reply)
-        });
+        self.guarded(req, Kind::Statfs, ino, |cx| entries::statfs(cx, reply));
     }
 
     fn setxattr(
@@ -455,35 +412,33 @@ impl Filesystem for Adapter {
         _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        self.guarded(req, Kind::Setxattr, ino, || {
+        self.guarded(req, Kind::Setxattr, ino, |cx| {
             if !self.acls && xattrs::is_acl(name) {
                 return reply.error(Errno::EOPNOTSUPP);
             }
-            xattrs::set(&self.shared, caller(req), self.inode(ino), name, (value, flags.bits()), reply)
+            xattrs::set(cx, name, value, flags.bits(), reply)
         });
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        self.guarded(req, Kind::Getxattr, ino, || {
+        self.guarded(req, Kind::Getxattr, ino, |cx| {
             if !self.acls && xattrs::is_acl(name) {
                 return reply.error(Errno::EOPNOTSUPP);
             }
-            xattrs::get(&self.shared, caller(req), self.inode(ino), name, size, reply)
+            xattrs::get(cx, name, size, reply)
         });
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        self.guarded(req, Kind::Listxattr, ino, || {
-            xattrs::list(&self.shared, caller(req), self.inode(ino), size, reply)
-        });
+        self.guarded(req, Kind::Listxattr, ino, |cx| xattrs::list(cx, size, reply));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.guarded(req, Kind::Removexattr, ino, || {
+        self.guarded(req, Kind::Removexattr, ino, |cx| {
             if !self.acls && xattrs::is_acl(name) {
                 return reply.error(Errno::EOPNOTSUPP);
             }
-            xattrs::remove(&self.shared, caller(req), self.inode(ino), name, reply)
+            xattrs::remove(cx, name, reply)
         });
     }
 }

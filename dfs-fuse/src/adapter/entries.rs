@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use fuser::{
 
 use super::programs::unless_running;
 use super::retries::Cause;
-use super::{GENERATION, Shared, empty, link_code, resets};
+use super::{Context, GENERATION, Shared, empty, link_code, resets};
 use crate::inodes::NameHash;
 use crate::page_cache::{Risk, own_call};
 use crate::procfs::call;
@@ -61,7 +60,7 @@ impl Shared {
     /// the reply.
     pub(super) fn attr_ttl(&self, attr: &CachedAttr) -> Duration {
         let (ino, stamp) = (attr.ino, attr.told);
-        if !self.default_permissions {
+        if !self.options.default_permissions {
             // The owner depends on the caller; see `Shared::kernel_attr_for`.
             return Duration::ZERO;
         }
@@ -161,28 +160,13 @@ impl Shared {
     }
 }
 
-/// Runs an operation that returns a directory entry, and replies with it.
-fn entry(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    (parent, name): (Ino, &OsStr),
-    operation: impl Future<Output = Result<CachedAttr, Error>> + Send + 'static,
-    reply: ReplyEntry,
-) {
-    let (fs, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
-    let respond = move |result| match result {
-        Ok(attr) => fs.reply_entry(parent, hash, &attr, caller.uid, reply),
-        Err(code) => reply.error(code),
-    };
-    shared.tasks.run_or_undo(caller.pid, operation, respond, shared.late_entry(parent, name));
-}
-
 /// Copies a name so that it can outlive the request.
 fn owned(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
 
-pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEntry) {
+pub(super) fn lookup(cx: Context<'_>, name: &OsStr, reply: ReplyEntry) {
+    let Context { shared, caller, ino: parent } = cx;
     if name == "." || name == ".." {
         return super::export::lookup(shared, caller, parent, name == "..", reply);
     }
@@ -212,13 +196,8 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
 
 /// Serves getattr and statx. `fh` is set if the kernel revalidates on its own, before it reads cached pages or seeks to
 /// the end of the file.
-pub(crate) fn getattr(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    ino: Ino,
-    fh: Option<FileHandle>,
-    reply: AttrReply,
-) {
+pub(super) fn getattr(cx: Context<'_>, fh: Option<FileHandle>, reply: AttrReply) {
+    let Context { shared, caller, ino } = cx;
     if ino != shared.numbers.root && own_call::is_own(caller.pid) {
         return resets::getattr(shared, caller, ino, reply);
     }
@@ -273,20 +252,12 @@ pub(crate) fn set_attrs(SetAttr { mode, uid, gid, size, atime, mtime, .. }: SetA
         TimeOrNow::Now => SetTime::Now,
         TimeOrNow::SpecificTime(time) => SetTime::At(to_timespec(time)),
     };
-    SetAttrs {
-        mode: mode.map(|mode| mode.bits()),
-        uid,
-        gid,
-        size,
-        atime: atime.map(time),
-        mtime: mtime.map(time),
-    }
+    let (mode, atime, mtime) = (mode.map(|mode| mode.bits()), atime.map(time), mtime.map(time));
+    SetAttrs { mode, uid, gid, size, atime, mtime }
 }
 
-pub(crate) fn setattr(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    ino: Ino,
+pub(super) fn setattr(
+    Context { shared, caller, ino }: Context<'_>,
     fh: Option<FileHandle>,
     set: SetAttrs,
     kill_suid_gid: bool,
@@ -339,7 +310,7 @@ pub(crate) fn setattr(
     shared.tasks.run(caller.pid, operation, move |result| fs.reply_setattr(ino, result, caller, reply));
 }
 
-pub(crate) fn readlink(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: ReplyData) {
+pub(super) fn readlink(Context { shared, caller, ino }: Context<'_>, reply: ReplyData) {
     let client = shared.client.clone();
     shared.tasks.run(caller.pid, async move { client.readlink(ino).await }, |result| match result {
         Ok(target) => reply.data(&target),
@@ -347,60 +318,38 @@ pub(crate) fn readlink(shared: &Arc<Shared>, caller: Caller, ino: Ino, reply: Re
     });
 }
 
-pub(crate) fn mknod(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    parent: Ino,
-    name: &OsStr,
-    node: Option<(FileKind, NewMode, u32)>,
-    reply: ReplyEntry,
-) {
-    let Some((kind, mode, rdev)) = node else { return reply.error(Errno::EINVAL) };
-    let (maker, at, name) = (Arc::clone(shared), (parent, name), owned(name));
+/// An inode to create without opening it.
+pub(super) enum NewNode {
+    Dir(NewMode),
+    /// With its target.
+    Symlink(Vec<u8>),
+    /// With its device number.
+    Other(FileKind, NewMode, u32),
+}
+
+/// Serves mkdir, symlink and mknod.
+pub(super) fn make(cx: Context<'_>, name: &OsStr, node: NewNode, reply: ReplyEntry) {
+    let Context { shared, caller, ino: parent } = cx;
+    let (maker, fs, late_entry) = (Arc::clone(shared), Arc::clone(shared), shared.late_entry(parent, name));
+    let (hash, name) = (NameHash::of(parent, name.as_bytes()), owned(name));
     let operation = async move {
-        let attr = maker.client.mknod(parent, &name, kind, mode, rdev, caller).await?;
+        let client = &maker.client;
+        let attr = match node {
+            NewNode::Dir(mode) => client.mkdir(parent, &name, mode, caller).await?,
+            NewNode::Symlink(target) => client.symlink(parent, &name, &target, caller).await?,
+            NewNode::Other(kind, mode, rdev) => client.mknod(parent, &name, kind, mode, rdev, caller).await?,
+        };
         maker.sync_entries(&[(parent, &name)]).await?;
         Ok(attr)
     };
-    entry(shared, caller, at, operation, reply);
-}
-
-pub(crate) fn mkdir(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    parent: Ino,
-    name: &OsStr,
-    mode: NewMode,
-    reply: ReplyEntry,
-) {
-    let (maker, at, name) = (Arc::clone(shared), (parent, name), owned(name));
-    let operation = async move {
-        let attr = maker.client.mkdir(parent, &name, mode, caller).await?;
-        maker.sync_entries(&[(parent, &name)]).await?;
-        Ok(attr)
+    let respond = move |result| match result {
+        Ok(attr) => fs.reply_entry(parent, hash, &attr, caller.uid, reply),
+        Err(code) => reply.error(code),
     };
-    entry(shared, caller, at, operation, reply);
+    shared.tasks.run_or_undo(caller.pid, operation, respond, late_entry);
 }
 
-pub(crate) fn symlink(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    parent: Ino,
-    name: &OsStr,
-    target: &Path,
-    reply: ReplyEntry,
-) {
-    let (at, target) = ((parent, name), owned(target.as_os_str()));
-    let (maker, name) = (Arc::clone(shared), owned(name));
-    let operation = async move {
-        let attr = maker.client.symlink(parent, &name, &target, caller).await?;
-        maker.sync_entries(&[(parent, &name)]).await?;
-        Ok(attr)
-    };
-    entry(shared, caller, at, operation, reply);
-}
-
-pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &OsStr), reply: ReplyEntry) {
+pub(super) fn link(Context { shared, caller, ino }: Context<'_>, to: (Ino, &OsStr), reply: ReplyEntry) {
     let (parent, name) = (to.0, owned(to.1));
     let hash = NameHash::of(parent, &name);
     let (linker, fs) = (Arc::clone(shared), Arc::clone(shared));
@@ -424,20 +373,15 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
             fs.pages.force(&linked, caller.pid, |size| {
                 // The lease does not cover a size that the master did not report.
                 let stamp = if size == linked.size { linked.told } else { LeaseStamp::default() };
-                fs.reply_entry(
-                    parent,
-                    hash,
-                    &CachedAttr { attr: Attr { size, ..linked.attr }, told: stamp },
-                    caller.uid,
-                    reply,
-                );
+                let attr = CachedAttr { attr: Attr { size, ..linked.attr }, told: stamp };
+                fs.reply_entry(parent, hash, &attr, caller.uid, reply);
             });
         }
         Err(code) => reply.error(link_code(code)),
     });
 }
 
-pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
+pub(super) fn unlink(Context { shared, caller, ino: parent }: Context<'_>, name: &OsStr, reply: ReplyEmpty) {
     let (client, fs, name) = (shared.client.clone(), Arc::clone(shared), owned(name));
     let operation = async move {
         let removed =
@@ -448,7 +392,7 @@ pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
-pub(crate) fn rmdir(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
+pub(super) fn rmdir(Context { shared, caller, ino: parent }: Context<'_>, name: &OsStr, reply: ReplyEmpty) {
     let (fs, name) = (Arc::clone(shared), owned(name));
     let operation = async move {
         let removed =
@@ -459,10 +403,9 @@ pub(crate) fn rmdir(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &Os
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
-pub(crate) fn rename(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    from: (Ino, &OsStr),
+pub(super) fn rename(
+    Context { shared, caller, ino: parent }: Context<'_>,
+    from: &OsStr,
     to: (Ino, &OsStr),
     flags: RenameFlags,
     reply: ReplyEmpty,
@@ -471,7 +414,7 @@ pub(crate) fn rename(
         return reply.error(Errno::EINVAL);
     };
     let (client, fs) = (shared.client.clone(), Arc::clone(shared));
-    let (from, to) = ((from.0, owned(from.1)), (to.0, owned(to.1)));
+    let (from, to) = ((parent, owned(from)), (to.0, owned(to.1)));
     let has_alias = shared.tasks.retries.end(caller.pid, Cause::Aliased);
     let operation = async move {
         let (client, source, target) = (&client, (from.0, from.1.as_slice()), (to.0, to.1.as_slice()));
@@ -514,20 +457,16 @@ pub(crate) fn rename(
 }
 
 fn rename_mode(flags: RenameFlags) -> Option<RenameMode> {
-    if flags.is_empty() {
-        Some(RenameMode::Replace)
-    } else if flags == RenameFlags::RENAME_NOREPLACE {
-        Some(RenameMode::NoReplace)
-    } else if flags == RenameFlags::RENAME_EXCHANGE {
-        Some(RenameMode::Exchange)
-    } else {
-        None
+    match flags {
+        RenameFlags::RENAME_NOREPLACE => Some(RenameMode::NoReplace),
+        RenameFlags::RENAME_EXCHANGE => Some(RenameMode::Exchange),
+        _ => flags.is_empty().then_some(RenameMode::Replace),
     }
 }
 
-pub(crate) fn statfs(shared: &Arc<Shared>, pid: u32, ino: Ino, reply: ReplyStatfs) {
+pub(super) fn statfs(Context { shared, caller, ino }: Context<'_>, reply: ReplyStatfs) {
     let client = shared.client.clone();
-    shared.tasks.run(pid, async move { client.space_at(ino).await }, |result| match result {
+    shared.tasks.run(caller.pid, async move { client.space_at(ino).await }, |result| match result {
         Ok(stats) => reply_statfs(stats, reply),
         Err(code) => reply.error(code),
     });

@@ -6,6 +6,7 @@ use dfs_daemon::kernel::Kernel;
 use fuser::InitFlags;
 
 use super::init::{ACLS, LOCKS};
+use crate::config::Options;
 
 /// The protocol version of Linux 5.10. Before Linux 5.8, which shares 7.31 with 5.2, a reply that was overtaken by an
 /// invalidation could put stale attributes back into the kernel's cache.
@@ -27,22 +28,19 @@ impl Features {
     pub(super) const NONE: Features = Features { minor: 0, flags: InitFlags::empty() };
 
     /// Fails if the kernel lacks a feature that has no safe fallback, or one that the mount's options need.
-    pub(super) fn check(self, locks: bool, default_permissions: bool) -> io::Result<()> {
+    pub(super) fn check(self, options: &Options) -> io::Result<()> {
         let needs = [
             (true, InitFlags::FUSE_DO_READDIRPLUS, "directories cannot be listed"),
             (true, InitFlags::FUSE_AUTO_INVAL_DATA, "reads could miss other clients' writes"),
-            (locks, LOCKS, "locks would not exclude other clients"),
-            (default_permissions, ACLS, "ACLs would not be enforced"),
+            (options.locks, LOCKS, "locks would not exclude other clients"),
+            (options.default_permissions, ACLS, "ACLs would not be enforced"),
         ];
         let lacks =
             |(is_needed, flags, _): &(bool, InitFlags, &str)| *is_needed && !self.flags.contains(*flags);
         let Some((_, flags, effect)) = needs.into_iter().find(lacks) else { return Ok(()) };
         let names: Vec<&str> = flags.difference(self.flags).iter_names().map(|(name, _)| name).collect();
-        Err(io::Error::other(format!(
-            "{} lacks {}, so {effect}; use Linux 5.10 or later",
-            Kernel::running(),
-            names.join(" and ")
-        )))
+        let (kernel, names) = (Kernel::running(), names.join(" and "));
+        Err(io::Error::other(format!("{kernel} lacks {names}, so {effect}; use Linux 5.10 or later")))
     }
 
     /// Returns whether each write and truncation says if its caller lacks CAP_FSETID.

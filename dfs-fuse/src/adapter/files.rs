@@ -11,13 +11,12 @@ use bytes::Bytes;
 use dfs_client::fs::common::{check_write, flags_of};
 use dfs_client::{CachedAttr, Caller, Error, FileHandle as OpenFile};
 use dfs_daemon::mount_cache::OPEN_FLAGS;
-use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
 use fuser::{Errno, FileHandle, FopenFlags, LockOwner, ReplyCreate, ReplyData, ReplyEmpty, ReplyOpen};
 
 use super::programs::unless_running;
-use super::tasks::{Interrupts, code};
-use super::{GENERATION, Shared, empty};
+use super::tasks::{Interrupts, Waiter, code};
+use super::{Context, GENERATION, Shared, empty};
 use crate::device::RESENT;
 use crate::inodes::NameHash;
 use crate::page_cache::{Fill, Mark, Route, Transfer, Work};
@@ -71,10 +70,9 @@ impl Deref for Opened {
     }
 }
 
-pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
+pub(super) fn open(Context { shared, caller, ino }: Context<'_>, flags: i32, reply: ReplyOpen) {
     shared.readdir_cache.opened();
-    let (fs, undo) = (Arc::clone(shared), Arc::clone(shared));
-    let opener = Arc::clone(shared);
+    let (fs, undo, opener) = (Arc::clone(shared), Arc::clone(shared), Arc::clone(shared));
     // Executing needs no read permission. The kernel has checked execute permission, which an open request cannot express.
     let (executes, request) = (flags & FMODE_EXEC != 0, Interrupts::current());
     let caller = if executes { shared.as_root(caller) } else { caller };
@@ -141,7 +139,7 @@ impl Shared {
         let notes_access = self.notes_access(file.ino(), flags);
         let mut flags = open_flags(&file, flags);
         // Closing any descriptor ends its process's fcntl locks, and only FLUSH reports that.
-        flags.set(FopenFlags::FOPEN_NOFLUSH, !file.access().write && !self.locks);
+        flags.set(FopenFlags::FOPEN_NOFLUSH, !file.access().write && !self.options.locks);
         if notes_access && self.atime_may_be_due(file.ino()) {
             flags.remove(FopenFlags::FOPEN_KEEP_CACHE);
             if self.is_strictatime() {
@@ -218,14 +216,8 @@ fn access(flags: i32) -> Access {
     }
 }
 
-pub(crate) fn create(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    parent: Ino,
-    name: &OsStr,
-    (mode, flags): (NewMode, i32),
-    reply: ReplyCreate,
-) {
+pub(super) fn create(cx: Context<'_>, name: &OsStr, mode: NewMode, flags: i32, reply: ReplyCreate) {
+    let Context { shared, caller, ino: parent } = cx;
     let (fs, undo, opener) = (Arc::clone(shared), Arc::clone(shared), Arc::clone(shared));
     let (late_entry, request) = (shared.late_entry(parent, name), Interrupts::current());
     let (hash, name) = (NameHash::of(parent, name.as_bytes()), name.as_bytes().to_vec());
@@ -273,13 +265,8 @@ pub(crate) fn create(
 }
 
 /// Serves O_TMPFILE.
-pub(crate) fn create_unnamed(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    parent: Ino,
-    (mode, flags): (NewMode, i32),
-    reply: ReplyCreate,
-) {
+pub(super) fn create_unnamed(cx: Context<'_>, mode: NewMode, flags: i32, reply: ReplyCreate) {
+    let Context { shared, caller, ino: parent } = cx;
     let (fs, undo, client) = (Arc::clone(shared), shared.client.clone(), shared.client.clone());
     let request = Interrupts::current();
     let operation = async move { client.create_unnamed(parent, mode, access(flags), caller).await };
@@ -300,9 +287,8 @@ pub(crate) fn create_unnamed(
     shared.tasks.run_or_undo(caller.pid, operation, respond, move |(_, file)| undo.release(file));
 }
 
-pub(crate) fn read(
-    shared: &Arc<Shared>,
-    pid: u32,
+pub(super) fn read(
+    Context { shared, caller: Caller { pid, .. }, .. }: Context<'_>,
     fh: FileHandle,
     offset: u64,
     size: u32,
@@ -359,7 +345,7 @@ pub(crate) fn read(
         // The kernel now has the pages, so an invalidation may proceed.
         drop(token);
     };
-    shared.tasks.run_read(pid, fills_pages, operation, respond);
+    shared.tasks.run(Waiter { fills_pages, ..pid.into() }, operation, respond);
 }
 
 impl Shared {
@@ -403,7 +389,8 @@ impl Shared {
 
 /// Serves close(2) of one descriptor: writes back, ends the process's fcntl locks, and announces that the open file's own
 /// locks may end next.
-pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+pub(super) fn flush(cx: Context<'_>, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     // Before any wait: the owner may lock again, or the kernel may reuse its number.
     let locked = shared.client.end_locks(&file, owner.0);
@@ -433,13 +420,14 @@ pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockO
         fs.client.announce_close(&file).await;
         result.and(unlocked)
     };
-    shared.tasks.run(pid, operation, empty(reply));
+    shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
-pub(crate) fn fsync(shared: &Arc<Shared>, pid: u32, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+pub(super) fn fsync(cx: Context<'_>, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let fs = Arc::clone(shared);
-    shared.tasks.run(pid, async move { fs.fsync(&file, datasync).await }, empty(reply));
+    shared.tasks.run(caller.pid, async move { fs.fsync(&file, datasync).await }, empty(reply));
 }
 
 pub(crate) fn release(shared: &Arc<Shared>, fh: FileHandle, reply: ReplyEmpty) {

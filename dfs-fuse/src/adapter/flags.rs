@@ -12,7 +12,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{InodeFlags, SetxattrMode};
 use fuser::{Errno, ReplyIoctl};
 
-use super::Shared;
+use super::{Context, Shared};
 use crate::procfs::{self, Capability};
 
 /// The size of `struct fsxattr`, whose first field holds the flags.
@@ -23,37 +23,29 @@ const FS_IOC_FSSETXATTR: libc::Ioctl = libc::_IOW::<[u8; FSXATTR_LEN]>(b'X' as u
 const XFLAGS: [(InodeFlags, u32); 3] =
     [(InodeFlags::IMMUTABLE, 0x08), (InodeFlags::APPEND, 0x10), (InodeFlags::NODUMP, 0x80)];
 
-pub(crate) fn ioctl(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    ino: Ino,
-    command: u32,
-    input: &[u8],
-    reply: ReplyIoctl,
-) {
+pub(super) fn ioctl(cx: Context<'_>, command: u32, input: &[u8], reply: ReplyIoctl) {
     match command as libc::Ioctl {
-        libc::FS_IOC_GETFLAGS => {
-            get(shared, caller.pid, ino, |flags| flags.bits().to_ne_bytes().to_vec(), reply)
-        }
-        FS_IOC_FSGETXATTR => get(shared, caller.pid, ino, to_fsxattr, reply),
+        libc::FS_IOC_GETFLAGS => get(cx, |flags| flags.bits().to_ne_bytes().to_vec(), reply),
+        FS_IOC_FSGETXATTR => get(cx, to_fsxattr, reply),
         libc::FS_IOC_SETFLAGS => {
             let flags = input.first_chunk().and_then(|bits| InodeFlags::from_bits(u32::from_ne_bytes(*bits)));
-            set(shared, caller, ino, flags, reply);
+            set(cx, flags, reply);
         }
-        FS_IOC_FSSETXATTR => set(shared, caller, ino, from_fsxattr(input), reply),
+        FS_IOC_FSSETXATTR => set(cx, from_fsxattr(input), reply),
         _ => reply.error(Errno::ENOTTY),
     }
 }
 
-fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, encode: fn(InodeFlags) -> Vec<u8>, reply: ReplyIoctl) {
+fn get(Context { shared, caller, ino }: Context<'_>, encode: fn(InodeFlags) -> Vec<u8>, reply: ReplyIoctl) {
     let reader = Arc::clone(shared);
-    shared.tasks.run(pid, async move { flags_of(&reader.client, ino).await }, move |result| match result {
+    let operation = async move { flags_of(&reader.client, ino).await };
+    shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(flags) => reply.ioctl(0, &encode(flags)),
         Err(code) => reply.error(code),
     });
 }
 
-fn set(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: Option<InodeFlags>, reply: ReplyIoctl) {
+fn set(Context { shared, caller, ino }: Context<'_>, flags: Option<InodeFlags>, reply: ReplyIoctl) {
     let Some(flags) = flags else { return reply.error(Errno::EOPNOTSUPP) };
     let (fs, value) = (Arc::clone(shared), flags.to_value());
     let operation = async move {

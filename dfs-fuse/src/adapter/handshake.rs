@@ -1,7 +1,7 @@
 //! Gives fuser its INIT request through a socket. The kernel sends INIT once per mount, and fuser expects it in every process.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
 
 use fuser::InitFlags;
@@ -58,19 +58,16 @@ fn features(request: &[u8]) -> Features {
 
 /// Reads the kernel's INIT. For tests of the fallbacks, `DFS_TEST_FUSE_OFFER=MINOR:FLAGS` reduces it to what an older kernel
 /// offers, with the flags in hexadecimal. A release build ignores it.
-fn receive_offer(kernel: &mut File) -> io::Result<Vec<u8>> {
+fn receive_offer(kernel: &File) -> io::Result<Vec<u8>> {
     let mut request = receive(kernel)?;
     if cfg!(debug_assertions)
         && let Ok(offer) = std::env::var("DFS_TEST_FUSE_OFFER")
     {
-        let parsed = offer.split_once(':').and_then(|(minor, flags)| {
-            Some([
-                (MINOR.0, minor.parse().ok()?),
-                (FLAGS.0, u32::from_str_radix(flags, 16).ok()?),
-                (FLAGS2.0, 0),
-            ])
-        });
-        for (at, most) in parsed.ok_or_else(|| io::Error::other("DFS_TEST_FUSE_OFFER is not MINOR:FLAGS"))? {
+        let (minor, flags) = offer.split_once(':').unwrap_or_default();
+        let parsed = minor.parse().ok().zip(u32::from_str_radix(flags, 16).ok());
+        let (minor, flags) =
+            parsed.ok_or_else(|| io::Error::other("DFS_TEST_FUSE_OFFER is not MINOR:FLAGS"))?;
+        for (at, most) in [(MINOR.0, minor), (FLAGS.0, flags), (FLAGS2.0, 0)] {
             let offered = field(&request, at);
             set_field(&mut request, at, if at == MINOR.0 { offered.min(most) } else { offered & most });
         }
@@ -109,8 +106,8 @@ pub(super) fn start(
     let request = match &earlier {
         Some(earlier) => earlier.request.clone(),
         None => {
-            let offer = receive_offer(&mut kernel)?;
-            features(&offer).check(adapter.shared.locks, adapter.shared.default_permissions)?;
+            let offer = receive_offer(&kernel)?;
+            features(&offer).check(&adapter.shared.options)?;
             offer
         }
     };
@@ -125,27 +122,20 @@ pub(super) fn start(
     // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
     // that another user's process inherited.
     let session = fuser::Session::from_fd(adapter, theirs, fuser::SessionACL::All, config)?;
-    let mut reply = receive(&mut ours)?;
+    let mut reply = receive(&ours)?;
     raise_max_pages(&mut reply);
     // SAFETY: both descriptors are open, and fuser keeps the ownership of its number.
-    if unsafe { libc::dup3(kernel.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) } == -1 {
-        return Err(io::Error::last_os_error());
-    }
+    crate::checked(unsafe { libc::dup3(kernel.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) })?;
     match earlier {
         Some(earlier) => Ok((session, earlier)),
         None => kernel.write_all(&reply).map(|()| (session, Handshake::agreed(request, &reply))),
     }
 }
 
-fn receive(from: &mut File) -> io::Result<Vec<u8>> {
+fn receive(from: &File) -> io::Result<Vec<u8>> {
     let mut message = vec![0; MESSAGE_MAX];
-    loop {
-        match from.read(&mut message) {
-            Ok(len) => return Ok(message[..len].to_vec()),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
+    let len = rustix::io::retry_on_intr(|| rustix::io::read(from, &mut message[..]))?;
+    Ok(message[..len].to_vec())
 }
 
 #[cfg(test)]

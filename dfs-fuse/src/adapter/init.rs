@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use fuser::{InitFlags, KernelConfig};
 
+use crate::config::Options;
+
 /// The largest write: the kernel's limit of 256 pages, which is also one cluster I/O.
 const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
 
@@ -46,14 +48,9 @@ pub(super) const LOCKS: InitFlags = InitFlags::FUSE_POSIX_LOCKS.union(InitFlags:
 pub(super) const ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
 
 /// Requests the capabilities, and returns whether the kernel enforces ACLs. ACLs would imply `default_permissions`.
-pub(crate) fn negotiate(
-    config: &mut KernelConfig,
-    max_background: u16,
-    locks: bool,
-    default_permissions: bool,
-) -> bool {
+pub(crate) fn negotiate(config: &mut KernelConfig, options: &Options) -> bool {
     config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
-    for &flag in CAPABILITIES.iter().chain(locks.then_some(&LOCKS)) {
+    for &flag in CAPABILITIES.iter().chain(options.locks.then_some(&LOCKS)) {
         if config.add_capabilities(flag).is_err() {
             log::debug!("the kernel does not support {flag:?}");
         }
@@ -61,7 +58,7 @@ pub(crate) fn negotiate(
     if let Err(most) = config.set_max_write(MAX_WRITE) {
         log::warn!("cannot set the FUSE write size: the maximum is {most} bytes");
     }
-    if let Err(least) = config.set_max_background(max_background) {
+    if let Err(least) = config.set_max_background(options.max_background) {
         log::warn!("cannot set max_background: the minimum is {least}");
     }
     if std::fs::read("/proc/sys/fs/fuse/default_request_timeout").is_ok_and(|text| text != b"0\n")
@@ -72,5 +69,5 @@ pub(crate) fn negotiate(
             TIMEOUT_MAX.as_secs()
         );
     }
-    default_permissions && config.add_capabilities(ACLS).is_ok()
+    options.default_permissions && config.add_capabilities(ACLS).is_ok()
 }

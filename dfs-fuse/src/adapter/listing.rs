@@ -35,16 +35,9 @@ pub(crate) struct OpenDir {
 impl OpenDir {
     /// Creates the state that the record's flags describe.
     pub(crate) fn new(dir: DirHandle, record: Record) -> OpenDir {
-        let (notes_access, caches) =
-            (record.flags().any(flag::NOTES_ACCESS), record.flags().any(flag::CACHED));
-        OpenDir {
-            dir,
-            listing: Mutex::default(),
-            notes_access,
-            caches,
-            has_cached_unleased: AtomicBool::new(false),
-            _record: record,
-        }
+        let [notes_access, caches] = [flag::NOTES_ACCESS, flag::CACHED].map(|flag| record.flags().any(flag));
+        let (listing, has_cached_unleased) = Default::default();
+        OpenDir { dir, listing, notes_access, caches, has_cached_unleased, _record: record }
     }
 }
 

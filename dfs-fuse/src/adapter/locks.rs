@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
-use dfs_client::{Caller, Error, LockAsk};
+use dfs_client::LockAsk;
 use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::LockHeld;
 use fuser::{Errno, FileHandle, LockType, ReplyEmpty, ReplyLock};
 
-use super::{Shared, empty};
+use super::tasks::Waiter;
+use super::{Context, empty};
 use crate::saved::flag::LOCKED;
 
 /// A lock as the kernel describes it.
@@ -43,14 +44,8 @@ fn kind_of(typ: LockType) -> Option<LockKind> {
 }
 
 /// Serves F_SETLK and F_SETLKW.
-pub(crate) fn set(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    fh: FileHandle,
-    lock: Lock,
-    waits: bool,
-    reply: ReplyEmpty,
-) {
+pub(super) fn set(cx: Context<'_>, fh: FileHandle, lock: Lock, waits: bool, reply: ReplyEmpty) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let (client, thread) = (shared.client.clone(), caller.pid);
     client.charge_locks_to(&file, caller.uid);
@@ -68,18 +63,12 @@ pub(crate) fn set(
     let fs = Arc::clone(shared);
     let operation =
         async move { fs.lock_range(&file, request, signal).await.inspect(|()| _ = file.record.mark(LOCKED)) };
-    acquire(shared, thread, waits, operation, reply);
+    shared.tasks.run_or_cancel(Waiter { awaits_lock: waits, ..thread.into() }, operation, empty(reply));
 }
 
 /// Serves flock(2). The lock belongs to the open file and ends with its release.
-pub(crate) fn flock(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    fh: FileHandle,
-    typ: LockType,
-    waits: bool,
-    reply: ReplyEmpty,
-) {
+pub(super) fn flock(cx: Context<'_>, fh: FileHandle, typ: LockType, waits: bool, reply: ReplyEmpty) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let (client, thread) = (shared.client.clone(), caller.pid);
     client.charge_locks_to(&file, caller.uid);
@@ -93,25 +82,11 @@ pub(crate) fn flock(
     let operation = async move {
         client.flock(&file, thread, kind, signal).await.inspect(|()| _ = file.record.mark(LOCKED))
     };
-    acquire(shared, thread, waits, operation, reply);
+    shared.tasks.run_or_cancel(Waiter { awaits_lock: waits, ..thread.into() }, operation, empty(reply));
 }
 
-/// Runs a lock request, and cancels it if its caller is released early.
-fn acquire(
-    shared: &Shared,
-    thread: u32,
-    waits: bool,
-    operation: impl Future<Output = Result<(), Error>> + Send + 'static,
-    reply: ReplyEmpty,
-) {
-    if waits {
-        shared.tasks.run_lock_wait(thread, operation, empty(reply));
-    } else {
-        shared.tasks.run_or_cancel(thread, operation, empty(reply));
-    }
-}
-
-pub(crate) fn test(shared: &Arc<Shared>, thread: u32, fh: FileHandle, lock: Lock, reply: ReplyLock) {
+pub(super) fn test(cx: Context<'_>, fh: FileHandle, lock: Lock, reply: ReplyLock) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let Some(request) = lock.request() else { return reply.error(Errno::EINVAL) };
     let client = shared.client.clone();
@@ -127,7 +102,7 @@ pub(crate) fn test(shared: &Arc<Shared>, thread: u32, fh: FileHandle, lock: Lock
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run(thread, operation, respond);
+    shared.tasks.run(caller.pid, operation, respond);
 }
 
 #[cfg(test)]

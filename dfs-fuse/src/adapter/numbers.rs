@@ -31,7 +31,7 @@ pub(crate) struct Numbers {
 
 impl Numbers {
     pub(crate) fn new(root: Ino, saved: Option<Saved>) -> Numbers {
-        Numbers { root, snapshots: Arc::new(Mutex::new(SnapshotNumbers::new(root).saving_in(saved))) }
+        Numbers { root, snapshots: Arc::new(Mutex::new(SnapshotNumbers::new(root, saved))) }
     }
 
     /// Restores a predecessor's number.

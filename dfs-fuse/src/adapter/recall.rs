@@ -19,7 +19,7 @@ use crate::saved::{ChangeRecords, Saved};
 use crate::slots::Slots;
 
 /// Receives the library's upcalls. It is created before the mount.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Recalls {
     pub(crate) inodes: Arc<Inodes>,
     pub(crate) pages: Invalidator,

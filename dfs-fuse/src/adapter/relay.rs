@@ -19,7 +19,8 @@ use fuser::{Errno, FileHandle, ReplyIoctl};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Shared;
+use super::tasks::Waiter;
+use super::{Context, Shared};
 use crate::procfs::{self, Capability};
 
 /// The most open relays of one user, and of all. Each holds a connection, a request and a reply.
@@ -53,11 +54,14 @@ impl Drop for Relay {
     }
 }
 
-impl Relays {
-    pub(super) fn any(&self) -> bool {
-        !self.0.lock().is_empty()
+impl Shared {
+    /// Returns whether a `dfs` command uses the mount's connection, which a handover would break.
+    pub(crate) fn is_relaying(&self) -> bool {
+        !self.relays.0.lock().is_empty()
     }
+}
 
+impl Relays {
     pub(super) fn release(&self, handle: FileHandle) {
         self.0.lock().remove(&handle.0);
     }
@@ -91,13 +95,8 @@ impl Relays {
                 return Err(Errno::EMFILE);
             }
             let scope = Relayed { top, read_only: true };
-            relays.entry(handle).or_insert(Relay {
-                user,
-                scope,
-                conn: None,
-                request: Vec::new(),
-                reply: None,
-            });
+            let relay = Relay { user, scope, conn: None, request: Vec::new(), reply: None };
+            relays.entry(handle).or_insert(relay);
         }
         let relay = relays.get_mut(&handle).ok_or(Errno::EBADF)?;
         if relay.reply.as_ref().is_some_and(|reply| reply.borrow().is_none()) {
@@ -116,13 +115,8 @@ impl Relays {
         let request = relay::decode(&std::mem::take(&mut relay.request)).ok_or(Errno::EINVAL)?;
         let (reply, receiver) = watch::channel(None);
         relay.reply = Some(receiver);
-        Ok(Some(Job {
-            request,
-            user: relay.user.clone(),
-            scope: relay.scope,
-            conn: relay.conn.clone(),
-            reply,
-        }))
+        let (user, conn) = (relay.user.clone(), relay.conn.clone());
+        Ok(Some(Job { request, user, scope: relay.scope, conn, reply }))
     }
 }
 
@@ -146,13 +140,8 @@ struct Job {
     reply: watch::Sender<Option<Arc<[u8]>>>,
 }
 
-pub(super) fn send(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    (dir, handle): (Ino, FileHandle),
-    input: &[u8],
-    reply: ReplyIoctl,
-) {
+pub(super) fn send(cx: Context<'_>, handle: FileHandle, input: &[u8], reply: ReplyIoctl) {
+    let Context { shared, caller, ino: dir } = cx;
     let part = Part::parse(input).ok_or(Errno::EINVAL);
     let job = match part.and_then(|part| shared.relays.take_part(caller, (dir, handle.0), part)) {
         Ok(job) => job,
@@ -181,13 +170,14 @@ pub(super) fn send(
     });
 }
 
-pub(super) fn receive(shared: &Shared, caller: Caller, handle: FileHandle, input: &[u8], reply: ReplyIoctl) {
-    let pending = shared.relays.0.lock().get(&handle.0).and_then(|relay| relay.reply.clone());
+pub(super) fn receive(cx: Context<'_>, handle: FileHandle, input: &[u8], reply: ReplyIoctl) {
+    let pending = cx.shared.relays.0.lock().get(&handle.0).and_then(|relay| relay.reply.clone());
     let (Some(mut pending), Some(Part { offset, .. })) = (pending, Part::parse(input)) else {
         return reply.error(Errno::EINVAL);
     };
     let wait = async move { Ok(pending.wait_for(Option::is_some).await.ok().and_then(|done| done.clone())) };
-    shared.tasks.run_without_timeout(caller.pid, wait, move |result| match result {
+    let waiter = Waiter { has_own_timeout: true, ..cx.caller.pid.into() };
+    cx.shared.tasks.run_or_cancel(waiter, wait, move |result| match result {
         Ok(Some(message)) => reply.ioctl(0, &Part::of(&message, offset).to_argument()),
         Ok(None) => reply.error(Errno::EIO),
         Err(code) => reply.error(code),

@@ -44,7 +44,7 @@ pub(crate) struct Handover {
 }
 
 /// What a successor finds, apart from the library's state.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Inherited {
     records: Vec<(Entry, Record)>,
     handles: Vec<u64>,
@@ -70,10 +70,8 @@ impl Inherited {
         };
         let lost = files_with(flag::BUFFERED);
         if let Some(Handover { client, handles, held, twins, offsets, .. }) = handover {
-            return (
-                Inherited { records, handles, held, twins, offsets, lost, has_crashed: false },
-                client.with_queue(saved.queue()),
-            );
+            let inherited = Inherited { records, handles, held, twins, offsets, lost, has_crashed: false };
+            return (inherited, client.with_queue(saved.queue()));
         }
         let in_doubt = files_with(flag::BUFFERED | flag::UNSYNCED);
         for ino in lost.iter().take(LOSSES_LOGGED) {
@@ -114,18 +112,7 @@ impl Inherited {
         let client = dfs_client::Handover::after_crash(saved.session(), &open, &risks, queue)
             .with_lost_changes(changed)
             .with_queue(saved.queue());
-        (
-            Inherited {
-                records,
-                handles,
-                held: Vec::new(),
-                twins: SavedTwins::default(),
-                offsets: Vec::new(),
-                lost,
-                has_crashed: true,
-            },
-            client,
-        )
+        (Inherited { records, handles, lost, has_crashed: true, ..Inherited::default() }, client)
     }
 }
 
@@ -148,11 +135,6 @@ pub(super) enum OpenedBy {
 }
 
 impl Shared {
-    /// Returns whether a `dfs` command uses the mount's connection, which a handover would break.
-    pub(crate) fn is_relaying(&self) -> bool {
-        self.relays.any()
-    }
-
     /// Describes a lock wait that keeps this kernel from a handover.
     pub(crate) fn blocked_lock(&self, can_resend: bool) -> Option<&'static str> {
         let is_blocked = !can_resend && self.tasks.lock_waits() > 0;
@@ -178,14 +160,9 @@ impl Shared {
             self.files.select(|_| true).into_iter().map(|(handle, file)| (handle, (*file).clone())).unzip();
         let open_dirs = self.dirs.select(|_| true).into_iter().map(|(_, dir)| dir.dir.ino()).collect();
         let (held, masters) = (self.inodes.held_attrs(&open_dirs), self.client.masters());
-        Ok(Handover {
-            client: self.client.hand_over(&files)?,
-            handles,
-            held,
-            masters,
-            twins: self.pages.invalidator.twins().save(),
-            offsets: self.offsets.save(),
-        })
+        let client = self.client.hand_over(&files)?;
+        let (twins, offsets) = (self.pages.invalidator.twins().save(), self.offsets.save());
+        Ok(Handover { client, handles, held, masters, twins, offsets })
     }
 
     /// Restores the predecessor's handles and inodes. `files` are those of [`dfs_client::Client::inherit`].
@@ -269,22 +246,5 @@ impl Shared {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns whether a request that a crashed client may have served can be served again.
-///
-/// Locks ended with that client's session.
-pub(super) fn may_repeat(kind: Kind) -> bool {
-    match kind {
-        Kind::Lookup | Kind::Forget | Kind::Getattr | Kind::Readlink | Kind::Statfs | Kind::Access => true,
-        Kind::Open | Kind::Read | Kind::Lseek | Kind::Flush | Kind::Fsync | Kind::Release => true,
-        Kind::Opendir | Kind::Readdir | Kind::Fsyncdir | Kind::Releasedir => true,
-        Kind::Getlk | Kind::Setlk | Kind::Getxattr | Kind::Listxattr => true,
-        Kind::Setattr | Kind::Setxattr | Kind::Removexattr | Kind::Fallocate | Kind::Copy | Kind::Ioctl => {
-            false
-        }
-        Kind::Mknod | Kind::Mkdir | Kind::Symlink | Kind::Create | Kind::Link => false,
-        Kind::Write | Kind::Unlink | Kind::Rmdir | Kind::Rename => false,
     }
 }

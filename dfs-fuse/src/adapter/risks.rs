@@ -33,11 +33,8 @@ pub(super) struct Risks {
 
 impl Risks {
     pub(super) fn new(saved: Saved) -> Risks {
-        Risks {
-            is_due: AtomicBool::new(false),
-            closed: Mutex::default(),
-            unsynced: Mutex::new(UnsyncedRecords::new(saved)),
-        }
+        let unsynced = Mutex::new(UnsyncedRecords::new(saved));
+        Risks { is_due: AtomicBool::new(false), closed: Mutex::default(), unsynced }
     }
 }
 

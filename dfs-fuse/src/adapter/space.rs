@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use dfs_client::{Caller, Seek};
+use dfs_client::Seek;
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLseek, Whence};
 
 use super::privileges::DataChange;
-use super::{Shared, empty};
+use super::{Context, empty};
 
 /// The effects of a fallocate mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,22 +34,16 @@ fn effects(mode: i32) -> Option<Effects> {
     }
 }
 
-pub(crate) fn fallocate(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    fh: FileHandle,
-    (offset, len): (u64, u64),
-    mode: i32,
-    reply: ReplyEmpty,
-) {
+pub(super) fn fallocate(cx: Context<'_>, fh: FileHandle, range: (u64, u64), mode: i32, reply: ReplyEmpty) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let Some(effects) = effects(mode) else { return reply.error(Errno::EOPNOTSUPP) };
     let fs = Arc::clone(shared);
     let operation = async move {
-        let ino = file.ino();
-        let client = &fs.client;
+        let (ino, client, (offset, len)) = (file.ino(), &fs.client, range);
+        let end = offset.saturating_add(len);
         if effects.allocates {
-            client.allocate(&file, (offset, len), caller).await?;
+            client.allocate(&file, range, caller).await?;
         } else {
             client.deallocate(&file, offset, caller).await?;
         }
@@ -57,25 +51,20 @@ pub(crate) fn fallocate(
             .await?;
         if effects.zeros {
             client.punch(&file, offset, len).await?;
-            fs.pages.invalidator.twins().punch(ino, offset..offset.saturating_add(len));
+            fs.pages.invalidator.twins().punch(ino, offset..end);
         }
         if effects.grows {
-            client.extend(&file, offset.saturating_add(len)).await?;
+            client.extend(&file, end).await?;
         }
-        fs.inodes.written(ino, if effects.grows { offset.saturating_add(len) } else { 0 });
+        fs.inodes.written(ino, if effects.grows { end } else { 0 });
         fs.note_write(&file);
         fs.sync_inode(ino, Some(&file)).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
-pub(crate) fn seek(
-    shared: &Arc<Shared>,
-    pid: u32,
-    fh: FileHandle,
-    (offset, whence): (u64, Whence),
-    reply: ReplyLseek,
-) {
+pub(super) fn seek(cx: Context<'_>, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
+    let Context { shared, caller, .. } = cx;
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let target = match whence {
         Whence::Data => Seek::Data,
@@ -93,7 +82,7 @@ pub(crate) fn seek(
         fs.pages.drop_pages(file.ino()).await;
         fs.client.seek(&file, offset, target).await
     };
-    shared.tasks.run(pid, operation, |found| match found {
+    shared.tasks.run(caller.pid, operation, |found| match found {
         Ok(Some(at)) => reply.offset(at),
         Ok(None) => reply.error(Errno::ENXIO),
         Err(errno) => reply.error(errno),

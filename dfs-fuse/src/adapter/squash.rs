@@ -16,7 +16,7 @@ use dfs_proto::meta::Attr;
 use dfs_proto::security::Squash;
 use fuser::{Errno, FileAttr, ReplyEmpty};
 
-use super::{Shared, empty};
+use super::{Context, Shared, empty};
 use crate::procfs;
 
 impl Shared {
@@ -36,12 +36,8 @@ impl Shared {
 
     /// Returns the attributes for a reply to the user `viewer`.
     pub(super) fn kernel_attr_for(&self, attr: &Attr, viewer: u32) -> FileAttr {
-        let kernel_attr = self.kernel_attr(attr);
-        if self.alias_of(viewer) == Some(attr.uid) {
-            FileAttr { uid: viewer, ..kernel_attr }
-        } else {
-            kernel_attr
-        }
+        let uid = if self.alias_of(viewer) == Some(attr.uid) { viewer } else { attr.uid };
+        FileAttr { uid, ..self.kernel_attr(attr) }
     }
 
     /// Returns the owner that a user means in chown(2): the inverse of [`Shared::kernel_attr_for`].
@@ -51,7 +47,7 @@ impl Shared {
 
     /// Returns the user whose files `viewer` sees as its own.
     fn alias_of(&self, viewer: u32) -> Option<u32> {
-        if self.default_permissions || viewer == 0 {
+        if self.options.default_permissions || viewer == 0 {
             return None;
         }
         match self.client.export().squash {
@@ -74,15 +70,12 @@ impl Shared {
 }
 
 /// Serves access(2) and chdir(2), which the kernel sends only to a mount without `default_permissions`.
-pub(super) fn access(shared: &Arc<Shared>, caller: Caller, ino: Ino, mask: i32, reply: ReplyEmpty) {
+pub(super) fn access(Context { shared, caller, ino }: Context<'_>, mask: i32, reply: ReplyEmpty) {
     let rights = u16::try_from(mask).unwrap_or(0) & (READ | WRITE | SEARCH);
     if rights & WRITE != 0 && ino.is_in_snapshot() {
         return reply.error(Errno::EROFS);
     }
     let checker = Arc::clone(shared);
-    shared.tasks.run(
-        caller.pid,
-        async move { checker.check_mapped(caller, ino, rights).await },
-        empty(reply),
-    );
+    let check = async move { checker.check_mapped(caller, ino, rights).await };
+    shared.tasks.run(caller.pid, check, empty(reply));
 }

@@ -23,9 +23,8 @@ impl Shared {
         for (dir, _) in entries {
             if let Err(error) = Box::pin(self.client.fsyncdir(&self.client.opendir(*dir))).await {
                 // The kernel will assume that nothing changed.
-                self.callbacks.invalidate_locked_entries(
-                    entries.iter().map(|(dir, name)| (*dir, name.to_vec())).collect(),
-                );
+                let names = entries.iter().map(|(dir, name)| (*dir, name.to_vec())).collect();
+                self.callbacks.invalidate_locked_entries(names);
                 return Err(error);
             }
         }

@@ -10,7 +10,7 @@ use dfs_proto::ids::Ino;
 use fuser::{Errno, InitFlags, ReplyEmpty};
 use tokio::runtime::Handle;
 
-use super::{Shared, empty};
+use super::{Context, Shared, empty};
 use crate::device::Device;
 use crate::mount::{Mount, Tripwire};
 use crate::procfs::call;
@@ -22,7 +22,7 @@ const IDLE: Duration = Duration::from_millis(400);
 /// It also syncs after this many periods with writes, so that one busy file does not hold back the others.
 const BUSY_PERIODS: u32 = 3;
 
-pub(super) fn syncfs(shared: &Arc<Shared>, pid: u32, reply: ReplyEmpty) {
+pub(super) fn syncfs(Context { shared, caller, .. }: Context<'_>, reply: ReplyEmpty) {
     if Tripwire::is_needed() && !shared.features().flags.contains(InitFlags::FUSE_HAS_SYNCFS) {
         return reply.error(Errno::ENOSYS);
     }
@@ -30,12 +30,12 @@ pub(super) fn syncfs(shared: &Arc<Shared>, pid: u32, reply: ReplyEmpty) {
     let sync = async move {
         fs.make_durable(Some(SYNC_LIMIT)).await?;
         // sync(2) discards the result, so a loss must wait for the next caller.
-        if call::kind(pid).await.is_some_and(|kind| kind != call::Kind::Syncfs) {
+        if call::kind(caller.pid).await.is_some_and(|kind| kind != call::Kind::Syncfs) {
             return Ok(());
         }
         fs.client.report_losses(None)
     };
-    shared.tasks.run(pid, sync, empty(reply));
+    shared.tasks.run(caller.pid, sync, empty(reply));
 }
 
 impl Shared {
@@ -77,7 +77,7 @@ impl Shared {
             return tripwire.arm(Device::of(device)?, &self.saved, sync);
         }
         let has_syncfs = self.features().flags.contains(InitFlags::FUSE_HAS_SYNCFS)
-            || (mount.device().is_block_device() && !Tripwire::is_needed());
+            || (mount.device.is_block_device() && !Tripwire::is_needed());
         if !has_syncfs {
             runtime.spawn(Arc::clone(self).sync_when_idle());
         }

@@ -47,7 +47,6 @@ const CHECK: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Runs the operations of one mount.
-#[derive(Clone, Debug)]
 pub(crate) struct Tasks {
     runtime: Handle,
     retry_mode: RetryMode,
@@ -61,25 +60,21 @@ pub(crate) struct Tasks {
 
 /// The thread that made a request.
 #[derive(Clone, Copy, Debug)]
-struct Waiter {
-    pid: u32,
+pub(crate) struct Waiter {
+    pub(super) pid: u32,
     /// The request fills the page cache and may be read-ahead. The kernel never interrupts read-ahead, which outlives
-    /// its reader and occupies one of the mount's `max_background` slots.
-    fills_pages: bool,
-    awaits_lock: bool,
+    /// its reader and occupies one of the mount's `max_background` slots. It therefore also ends when its reader has exited.
+    pub(super) fills_pages: bool,
+    /// The request waits for another application's lock, so a `soft` mount's timeout does not apply.
+    pub(super) awaits_lock: bool,
+    /// The operation limits its own wait, so that timeout does not apply either.
+    pub(super) has_own_timeout: bool,
 }
 
 impl From<u32> for Waiter {
     fn from(pid: u32) -> Waiter {
-        Waiter { pid, fills_pages: false, awaits_lock: false }
+        Waiter { pid, fills_pages: false, awaits_lock: false, has_own_timeout: false }
     }
-}
-
-/// The reason for releasing a caller before its operation has finished.
-#[derive(Clone, Copy, Debug)]
-enum ReleaseReason {
-    Interrupted,
-    TimedOut,
 }
 
 impl Tasks {
@@ -90,18 +85,11 @@ impl Tasks {
         stats: Arc<Stats>,
         inodes: Arc<Inodes>,
     ) -> Tasks {
-        let parked = Arc::new(Parked::default());
+        let (parked, retries) = (Arc::new(Parked::default()), Retries::new(inodes));
         // Only a task checks for signals, so parked operations become tasks well before the first check is due.
         runtime.spawn(Arc::clone(&parked).resume_old(CHECK / 4));
-        Tasks {
-            runtime,
-            retry_mode,
-            parked,
-            stats,
-            retries: Retries::new(inodes),
-            interrupts: Arc::default(),
-            in_progress: Arc::default(),
-        }
+        let (interrupts, in_progress) = Default::default();
+        Tasks { runtime, retry_mode, parked, stats, retries, interrupts, in_progress }
     }
 
     /// Returns the number of operations that have not ended, apart from [`Tasks::lock_waits`].
@@ -113,67 +101,35 @@ impl Tasks {
         Arc::strong_count(&self.in_progress[1]) - 1
     }
 
-    /// Runs `operation` for the thread `pid` and passes its result to `respond`.
+    /// Runs `operation` for a thread and passes its result to `respond`.
     pub(crate) fn run<T: Send + 'static>(
         &self,
-        pid: u32,
+        waiter: impl Into<Waiter>,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_or_undo(pid, operation, respond, drop);
+        self.run_or_undo(waiter, operation, respond, drop);
     }
 
     /// Like [`Tasks::run`], but passes the result to `undo` if it arrives after the caller was released.
     pub(crate) fn run_or_undo<T: Send + 'static>(
         &self,
-        pid: u32,
+        waiter: impl Into<Waiter>,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: impl FnOnce(T) + Send + 'static,
     ) {
-        self.run_for(self.retry_mode, pid.into(), operation, respond, Some(undo));
+        self.run_for(waiter.into(), operation, respond, Some(undo));
     }
 
     /// Like [`Tasks::run`], but cancels the operation before the caller is released.
     pub(crate) fn run_or_cancel<T: Send + 'static>(
         &self,
-        pid: u32,
+        waiter: impl Into<Waiter>,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.retry_mode, pid.into(), operation, respond, None::<fn(T)>);
-    }
-
-    /// [`Tasks::run_or_cancel`] without the `soft` timeout, for an operation that waits for other applications.
-    pub(crate) fn run_without_timeout<T: Send + 'static>(
-        &self,
-        pid: u32,
-        operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
-    ) {
-        self.run_for(RetryMode::Hard, pid.into(), operation, respond, None::<fn(T)>);
-    }
-
-    /// [`Tasks::run_without_timeout`] for a lock request that may wait.
-    pub(crate) fn run_lock_wait(
-        &self,
-        pid: u32,
-        operation: impl Future<Output = Result<(), Error>> + Send + 'static,
-        respond: impl FnOnce(Result<(), Errno>) + Send + 'static,
-    ) {
-        let waiter = Waiter { awaits_lock: true, ..pid.into() };
-        self.run_for(RetryMode::Hard, waiter, operation, respond, None::<fn(())>);
-    }
-
-    /// [`Tasks::run`] for a read. One that fills the page cache also ends when its reader has exited.
-    pub(crate) fn run_read<T: Send + 'static>(
-        &self,
-        pid: u32,
-        fills_pages: bool,
-        operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
-    ) {
-        self.run_for(self.retry_mode, Waiter { fills_pages, ..pid.into() }, operation, respond, Some(drop));
+        self.run_for(waiter.into(), operation, respond, None::<fn(T)>);
     }
 
     /// Runs work that continues after the reply was sent. Like an operation, it starts on this thread.
@@ -187,7 +143,6 @@ impl Tasks {
 
     fn run_for<T: Send + 'static>(
         &self,
-        retry_mode: RetryMode,
         waiter: Waiter,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
@@ -204,6 +159,8 @@ impl Tasks {
         };
         let (stats, deferred) = (Arc::clone(&self.stats), self.stats.defer(pid));
         let registration = self.interrupts.register();
+        let retry_mode =
+            if waiter.awaits_lock || waiter.has_own_timeout { RetryMode::Hard } else { self.retry_mode };
         let retries = Arc::clone(&self.retries);
         let replied = move || deferred.into_iter().for_each(|deferred| stats.finish_deferred(deferred));
         let in_progress = Arc::clone(&self.in_progress[usize::from(waiter.awaits_lock)]);
@@ -214,16 +171,16 @@ impl Tasks {
                 // Poll the result first: it causes most wake-ups, and then no timer is created.
                 biased;
                 result = &mut operation => Ok(result),
-                reason = wait_for_release(waiter, call.request.map(|request| request.kind), &registration, retry_mode) => Err(reason),
+                code = wait_for_release(waiter, call.request.map(|request| request.kind), &registration, retry_mode) => Err(code),
             };
             match waited {
                 Ok(result) => {
                     respond(result.map_err(|error| call.report(error, &retries)));
                     replied();
                 }
-                Err(reason) => {
+                Err(code) => {
                     let rest = undo.map(|undo| (undo, operation));
-                    respond(Err(reason.code()));
+                    respond(Err(code));
                     replied();
                     if let Some((undo, operation)) = rest
                         && let Ok(late) = released::finish(operation).await
@@ -259,36 +216,27 @@ impl Waiter {
     }
 }
 
-/// Resolves when the caller must stop waiting.
+/// Resolves with an errno when the caller must stop waiting.
 async fn wait_for_release(
     waiter: Waiter,
     kind: Option<Kind>,
     registration: &Registration,
     retry_mode: RetryMode,
-) -> ReleaseReason {
+) -> Errno {
     let released = async {
         let since = tokio::time::Instant::now();
         loop {
             let follows = kind.is_some_and(|kind| registration.follows_signal(waiter.pid, kind));
             tokio::time::sleep(if follows { CHECK / 4 } else { CHECK }).await;
             if waiter.is_released(kind, registration, since.elapsed()).await {
-                return ReleaseReason::Interrupted;
+                return Errno::EINTR;
             }
         }
     };
     match retry_mode {
         RetryMode::Hard => released.await,
         RetryMode::Soft { timeo } => {
-            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(ReleaseReason::TimedOut)
-        }
-    }
-}
-
-impl ReleaseReason {
-    fn code(self) -> Errno {
-        match self {
-            ReleaseReason::Interrupted => Errno::EINTR,
-            ReleaseReason::TimedOut => Errno::ETIMEDOUT,
+            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(Errno::ETIMEDOUT)
         }
     }
 }

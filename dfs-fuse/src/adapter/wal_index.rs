@@ -23,7 +23,7 @@ impl Shared {
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<(), Error> {
         let holds = |range| self.client.lock_owners(file, range).contains(&ask.owner);
-        let begins_write = self.guards_databases
+        let begins_write = !self.options.shared_wal
             && ask.kind == LockKind::Write
             && (ask.range == CHECKPOINT || (ask.range == WRITE && holds(READ_MARKS)))
             && holds(ATTACHED)
@@ -61,7 +61,7 @@ impl Shared {
 
     /// Returns whether the file may be the WAL index of a database that another mount writes.
     pub(super) fn may_be_foreign_index(&self, file: &Opened) -> bool {
-        self.guards_databases
+        !self.options.shared_wal
             && self.client.cache_state(file.ino()) == CacheState::Shared
             && !self.client.lock_owners(file, ATTACHED).is_empty()
             && self.client.lock_owners(file, WRITER).is_empty()

@@ -1,21 +1,13 @@
 //! Serves the ioctl of `dfs warm`.
 
-use std::sync::Arc;
-
-use dfs_client::Caller;
 use dfs_client::data_cache::{WarmAction, Warmed};
 use dfs_daemon::mount_cache::{Action, parse_request};
 use fuser::{Errno, FileHandle, ReplyIoctl};
 
-use super::Shared;
+use super::Context;
 
-pub(super) fn ioctl(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    handle: FileHandle,
-    input: &[u8],
-    reply: ReplyIoctl,
-) {
+pub(super) fn ioctl(cx: Context<'_>, handle: FileHandle, input: &[u8], reply: ReplyIoctl) {
+    let Context { shared, caller, .. } = cx;
     let Some((action, range)) = parse_request(input) else { return reply.error(Errno::EINVAL) };
     let Some(file) = shared.files.get(handle.0) else { return reply.error(Errno::EBADF) };
     let Some(cache) = shared.disk_cache.clone() else { return reply.error(Errno::EOPNOTSUPP) };

@@ -5,17 +5,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use dfs_client::fs::common::{READ, current_attr};
-use dfs_client::{CAPABILITY, Caller, Error};
+use dfs_client::{CAPABILITY, Error};
 use dfs_daemon::mount_status::{RESTART_XATTR, STATUS_XATTR, SYNC_XATTR};
 use dfs_proto::acl;
-use dfs_proto::ids::Ino;
 use dfs_proto::meta::{ALLOCATED_XATTR, FileKind, InodeFlags, SetxattrMode};
 use dfs_proto::protect::USAGE_XATTR;
 use dfs_proto::relay::WRITABLE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::tasks::code;
-use super::{Shared, empty};
+use super::{Context, empty};
 use crate::page_cache::own_call;
 use crate::procfs::{self, Capability};
 
@@ -46,14 +45,8 @@ pub(crate) fn is_acl(name: &OsStr) -> bool {
     matches!(name.as_bytes(), acl::ACCESS | acl::DEFAULT)
 }
 
-pub(crate) fn get(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    ino: Ino,
-    name: &OsStr,
-    size: u32,
-    reply: ReplyXattr,
-) {
+pub(super) fn get(cx: Context<'_>, name: &OsStr, size: u32, reply: ReplyXattr) {
+    let Context { shared, caller, ino } = cx;
     let (pid, name) = (caller.pid, name.as_bytes());
     // The kernel would remove a file's capabilities for the client's own call.
     if name == PROBE.as_bytes() || name == CAPABILITY && own_call::is_own(pid) {
@@ -79,46 +72,35 @@ pub(crate) fn get(
         let sync = async move { fs.sync_all().await.map(|()| Vec::new()) };
         return shared.tasks.run(pid, sync, move |result| respond(result, size, reply));
     }
-    if name == MASTER {
-        return respond(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
-    }
-    if name == CREDENTIAL {
-        let path = if shared.client.is_authenticated() {
-            shared.credential.as_os_str()
-        } else {
-            dfs_auth::NONE.as_ref()
-        };
-        return respond(Ok(path.as_bytes().to_vec()), size, reply);
-    }
-    if name == ROOT {
-        return respond(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
-    }
-    if name == INODE {
-        return respond(Ok(ino.0.to_string().into_bytes()), size, reply);
-    }
-    if name == BIRTH {
-        let client = shared.client.clone();
-        let operation = async move {
-            let born = client.getattr(ino).await?.btime;
-            Ok(format!("{}.{:09}", born.sec, born.nsec).into_bytes())
-        };
-        return shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
-    }
-    get_stored(shared, caller, ino, name, size, reply);
+    let value = match name {
+        MASTER => shared.client.masters().join(",").into_bytes(),
+        CREDENTIAL if shared.client.is_authenticated() => shared.credential.as_os_str().as_bytes().to_vec(),
+        CREDENTIAL => dfs_auth::NONE.into(),
+        ROOT => shared.numbers.root.0.to_string().into_bytes(),
+        INODE => ino.0.to_string().into_bytes(),
+        BIRTH => {
+            let client = shared.client.clone();
+            let operation = async move {
+                let born = client.getattr(ino).await?.btime;
+                Ok(format!("{}.{:09}", born.sec, born.nsec).into_bytes())
+            };
+            return shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
+        }
+        _ => return get_stored(cx, name, size, reply),
+    };
+    respond(Ok(value), size, reply);
 }
 
 /// Serves an attribute that the cluster stores or computes.
-fn get_stored(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &[u8], size: u32, reply: ReplyXattr) {
+fn get_stored(Context { shared, caller, ino }: Context<'_>, name: &[u8], size: u32, reply: ReplyXattr) {
     // The kernel reads security.capability before a first write, and the ACL of every inode that a non-owner uses.
     // Almost no file has any attribute.
     if name != USAGE_XATTR && shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
     }
     // A mapped user's right to read a `user.` attribute is checked below.
-    if let Some(value) = shared
-        .client
-        .try_getxattr(ino, name)
-        .filter(|_| !shared.is_mapped(caller) || !name.starts_with(b"user."))
+    if let Some(value) = shared.client.try_getxattr(ino, name)
+        && !(shared.is_mapped(caller) && name.starts_with(b"user."))
     {
         return respond(value.map_err(code), size, reply);
     }
@@ -141,7 +123,7 @@ fn get_stored(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &[u8], size:
     shared.tasks.run(caller.pid, operation, move |result| respond(result, size, reply));
 }
 
-pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, reply: ReplyXattr) {
+pub(super) fn list(Context { shared, caller, ino }: Context<'_>, size: u32, reply: ReplyXattr) {
     // Tools that copy files send this request twice for each file.
     if let Some(names) = shared.client.try_listxattr(ino) {
         return respond(Ok(joined(&names)), size, reply);
@@ -153,11 +135,9 @@ pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, re
         if names.iter().any(trusted) && !procfs::capable(caller, Capability::SysAdmin) {
             names.retain(|name| !trusted(name));
         }
-        Ok(names)
+        Ok(joined(&names))
     };
-    shared
-        .tasks
-        .run(caller.pid, operation, move |result| respond(result.map(|names| joined(&names)), size, reply));
+    shared.tasks.run(caller.pid, operation, move |result| respond(result, size, reply));
 }
 
 /// Joins the names, each terminated by a NUL.
@@ -166,25 +146,16 @@ fn joined(names: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn respond(result: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
-    let value = match result {
-        Ok(value) => value,
-        Err(code) => return reply.error(code),
-    };
-    match u32::try_from(value.len()) {
-        Ok(len) if size == 0 => reply.size(len),
-        Ok(len) if len <= size => reply.data(&value),
-        Ok(_) | Err(_) => reply.error(Errno::ERANGE),
+    match result.as_ref().map(|value| (value, u32::try_from(value.len()))) {
+        Ok((_, Ok(len))) if size == 0 => reply.size(len),
+        Ok((value, Ok(len))) if len <= size => reply.data(value),
+        Ok(_) => reply.error(Errno::ERANGE),
+        Err(code) => reply.error(*code),
     }
 }
 
-pub(crate) fn set(
-    shared: &Arc<Shared>,
-    caller: Caller,
-    ino: Ino,
-    name: &OsStr,
-    (value, flags): (&[u8], i32),
-    reply: ReplyEmpty,
-) {
+pub(super) fn set(cx: Context<'_>, name: &OsStr, value: &[u8], flags: i32, reply: ReplyEmpty) {
+    let Context { shared, caller, ino } = cx;
     let Some(mode) = mode(flags) else { return reply.error(Errno::EINVAL) };
     if matches!(name.as_bytes(), InodeFlags::XATTR | ALLOCATED_XATTR) {
         // Only the ioctl makes the kernel check CAP_LINUX_IMMUTABLE.
@@ -225,7 +196,7 @@ fn mode(flags: i32) -> Option<SetxattrMode> {
     }
 }
 
-pub(crate) fn remove(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &OsStr, reply: ReplyEmpty) {
+pub(super) fn remove(Context { shared, caller, ino }: Context<'_>, name: &OsStr, reply: ReplyEmpty) {
     if matches!(name.as_bytes(), InodeFlags::XATTR | ALLOCATED_XATTR) {
         return reply.error(Errno::EOPNOTSUPP);
     }

@@ -17,16 +17,17 @@ use super::{Flags, Spec};
 pub(super) const HELP: &str = include_str!("options.txt");
 
 /// How long a call may wait for an unresponsive cluster.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum RetryMode {
     /// Wait indefinitely. A killed caller is still released.
+    #[default]
     Hard,
     /// After `timeo`, the call fails with ETIMEDOUT, or with EIO for buffered writes.
     Soft { timeo: Duration },
 }
 
-/// The mount options, validated.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The mount options, validated. The defaults of a mount are [`Options::defaults`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Options {
     pub(crate) flags: Flags,
     /// Change an existing mount.
@@ -203,34 +204,13 @@ impl Options {
 
     fn defaults(spec: &Spec) -> Options {
         Options {
-            flags: Flags::default(),
-            remount: false,
-            contexts: BTreeMap::new(),
-            recover: false,
-            allow_other: None,
-            retry_mode: RetryMode::Hard,
-            timeo_ignored: false,
-            cache_bytes: None,
-            cache_dir: None,
-            cache_dir_bytes: None,
-            encryption: Requirement::default(),
-            threads: None,
             max_background: MAX_BACKGROUND,
             busy_poll: true,
             locks: true,
-            write_behind: false,
-            shared_wal: false,
-            submounts: false,
-            tcp_only: false,
-            sub: None,
-            credential: None,
             default_permissions: true,
-            non_empty: false,
-            supervise: false,
-            background: false,
-            retry: None,
             fs_name: spec.source(),
             subtype: "dfs".to_owned(),
+            ..Options::default()
         }
     }
 
@@ -273,22 +253,16 @@ impl Options {
             "remount" => self.remount = true,
             "recover" => self.recover = true,
             "allow_other" => self.allow_other = Some(true),
-            "busy_poll" => self.busy_poll = true,
-            "nobusy_poll" => self.busy_poll = false,
-            "lock" => self.locks = true,
-            "nolock" => self.locks = false,
-            "writebehind" => self.write_behind = true,
-            "nowritebehind" => self.write_behind = false,
-            "sharedwal" => self.shared_wal = true,
-            "nosharedwal" => self.shared_wal = false,
+            "busy_poll" | "nobusy_poll" => self.busy_poll = name == "busy_poll",
+            "lock" | "nolock" => self.locks = name == "lock",
+            "writebehind" | "nowritebehind" => self.write_behind = name == "writebehind",
+            "sharedwal" | "nosharedwal" => self.shared_wal = name == "sharedwal",
             "require-encryption" => self.encryption.require_encryption = true,
             "submounts" => self.submounts = true,
             "tcp" => self.tcp_only = true,
             "nonempty" => self.non_empty = true,
-            "supervise" => self.supervise = true,
-            "bg" => self.background = true,
-            "fg" => self.background = false,
-            "nosupervise" => self.supervise = false,
+            "supervise" | "nosupervise" => self.supervise = name == "supervise",
+            "bg" | "fg" => self.background = name == "bg",
             name => return self.flags.apply(name) || without_effect(name),
         }
         true
@@ -379,103 +353,78 @@ pub(crate) fn escape(item: &OsString) -> OsString {
     OsString::from_vec(item.as_bytes().iter().flat_map(escaped).collect())
 }
 
-fn unless_auto<T>(
-    value: &str,
-    parse: fn(&str) -> Result<T, OptionsError>,
-) -> Result<Option<T>, OptionsError> {
+type Parsed<T> = Result<T, OptionsError>;
+
+/// Returns the error for a value of the option `name`. `wanted` describes a valid one to the user.
+fn invalid(name: &'static str, value: &str, wanted: &'static str) -> OptionsError {
+    OptionsError::Value { name, value: value.to_owned(), wanted }
+}
+
+fn unless_auto<T>(value: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
     if values::is_auto(value) { Ok(None) } else { parse(value).map(Some) }
 }
 
-fn timeout(value: &str) -> Result<Duration, OptionsError> {
+fn timeout(value: &str) -> Parsed<Duration> {
     const TENTH: Duration = Duration::from_millis(100);
     // Keeps every sum of deadlines far from overflow.
     const DAY: Duration = Duration::from_hours(24);
     let time = values::duration(value, Some(TENTH)).map_err(|error| OptionsError::Syntax("timeo", error))?;
     let wanted = "between 100ms and 24h; use a value such as 90s (a bare number is in tenths of a second)";
-    (TENTH..=DAY).contains(&time).then_some(time).ok_or_else(|| OptionsError::Value {
-        name: "timeo",
-        value: value.to_owned(),
-        wanted,
-    })
+    (TENTH..=DAY).contains(&time).then_some(time).ok_or_else(|| invalid("timeo", value, wanted))
 }
 
-fn retry(value: &str) -> Result<Duration, OptionsError> {
+fn retry(value: &str) -> Parsed<Duration> {
     // Keeps the deadline far from overflow.
     const YEAR: Duration = Duration::from_hours(365 * 24);
     let time = values::duration(value, Some(Duration::from_mins(1)));
     time.map(|time| time.min(YEAR)).map_err(|error| OptionsError::Syntax("retry", error))
 }
 
-fn label(name: &'static str, value: &str) -> Result<String, OptionsError> {
+fn label(name: &'static str, value: &str) -> Parsed<String> {
     let label = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value);
     if label.is_empty() || label.contains(|c: char| c.is_control() || c == '"' || c == '\\') {
-        let wanted = "an SELinux label such as system_u:object_r:nfs_t:s0";
-        return Err(OptionsError::Value { name, value: value.to_owned(), wanted });
+        return Err(invalid(name, value, "an SELinux label such as system_u:object_r:nfs_t:s0"));
     }
     Ok(label.to_owned())
 }
 
-fn background(value: &str) -> Result<u16, OptionsError> {
-    match value.parse::<u16>() {
-        Ok(0) | Err(_) => Err(OptionsError::Value {
-            name: "max_background",
-            value: value.to_owned(),
-            wanted: "a number from 1 to 65535, such as 64",
-        }),
-        Ok(number) => Ok(number),
-    }
+fn background(value: &str) -> Parsed<u16> {
+    let wrong = || invalid("max_background", value, "a number from 1 to 65535, such as 64");
+    value.parse().ok().filter(|number| *number > 0).ok_or_else(wrong)
 }
 
-fn threads(value: &str) -> Result<u8, OptionsError> {
-    let wanted = "a number from 1 to 64, such as 8";
-    let wrong = || OptionsError::Value { name: "threads", value: value.to_owned(), wanted };
+fn threads(value: &str) -> Parsed<u8> {
+    let wrong = || invalid("threads", value, "a number from 1 to 64, such as 8");
     value.parse().ok().filter(|number| (1..=64).contains(number)).ok_or_else(wrong)
 }
 
 /// Parses the size of the option `name`. `wanted` describes its minimum to the user.
-fn size_at_least(
-    min: u64,
-    name: &'static str,
-    value: &str,
-    wanted: &'static str,
-) -> Result<u64, OptionsError> {
+fn size_at_least(min: u64, name: &'static str, value: &str, wanted: &'static str) -> Parsed<u64> {
     let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax(name, error))?;
-    (bytes >= min).then_some(bytes).ok_or_else(|| OptionsError::Value {
-        name,
-        value: value.to_owned(),
-        wanted,
-    })
+    (bytes >= min).then_some(bytes).ok_or_else(|| invalid(name, value, wanted))
 }
 
-fn cache_size(value: &str) -> Result<u64, OptionsError> {
+fn cache_size(value: &str) -> Parsed<u64> {
     let wanted = "at least 8MiB; use a value such as 64MiB (a bare number is in bytes)";
     size_at_least(CACHE_MIN, "cache", value, wanted)
 }
 
-fn cache_dir(value: &str) -> Result<PathBuf, OptionsError> {
-    let wrong = || OptionsError::Value {
-        name: "cachedir",
-        value: value.to_owned(),
-        wanted: "an absolute path, such as /var/cache/dfs",
-    };
+fn cache_dir(value: &str) -> Parsed<PathBuf> {
+    let wrong = || invalid("cachedir", value, "an absolute path, such as /var/cache/dfs");
     value.starts_with('/').then(|| value.into()).ok_or_else(wrong)
 }
 
-fn cache_dir_size(value: &str) -> Result<u64, OptionsError> {
+fn cache_dir_size(value: &str) -> Parsed<u64> {
     let wanted = "at least 16MiB; use a value such as 500GiB (a bare number is in bytes)";
     size_at_least(CACHE_DIR_MIN, "cachesize", value, wanted)
 }
 
 /// Validates a name for the mount table. fusermount3 would read a comma as the start of another option. Whitespace and
 /// backslashes appear in /proc/mounts as escapes that break scripts.
-fn plain(name: &'static str, value: &str) -> Result<String, OptionsError> {
+fn plain(name: &'static str, value: &str) -> Parsed<String> {
     let bad = |char: char| char.is_control() || char.is_whitespace() || char == ',' || char == '\\';
     if value.is_empty() || value.contains(bad) {
-        return Err(OptionsError::Value {
-            name,
-            value: value.to_owned(),
-            wanted: "a name without commas, backslashes, spaces or control characters",
-        });
+        return Err(invalid(name, value, "a name without commas, backslashes, spaces or control characters"));
     }
     Ok(value.to_owned())
 }

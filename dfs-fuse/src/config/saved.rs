@@ -4,7 +4,6 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use dfs_admin::AdminArgs;
 use serde::{Deserialize, Serialize};
@@ -71,11 +70,7 @@ impl SavedConfig {
             log_level: self.log_level,
             fd_store: path(self.fd_store),
             reloads: self.reloads,
-            wait: Duration::ZERO,
-            replace_dead: false,
-            dead_device: None,
-            dead_session: None,
-            is_of_mount_all: false,
+            ..Config::default()
         })
     }
 }

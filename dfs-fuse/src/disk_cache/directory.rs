@@ -85,10 +85,8 @@ pub(super) fn open(dir: &Path, mount_point: Option<&Path>, encryption: Requireme
     let fd = rustix::fs::open(&own, flags | OFlags::NOFOLLOW, Mode::empty())?;
     let stat = rustix::fs::fstat(&fd)?;
     if stat.st_uid != uid || stat.st_mode & 0o077 != 0 {
-        return Err(io::Error::other(format!(
-            "{} must belong to user {uid} and have mode 0700; remove it",
-            own.display()
-        )));
+        let why = format!("{} must belong to user {uid} and have mode 0700; remove it", own.display());
+        return Err(io::Error::other(why));
     }
     // The path may have been replaced since the check.
     check_is_local(&pinned(&fd))?;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use dfs_admin::Count;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -31,7 +32,7 @@ pub(super) struct Health {
     keeper: AtomicU64,
     bypass_until: AtomicU64,
     next_warning: AtomicU64,
-    errors: AtomicU64,
+    pub(super) errors: Count,
     /// Why the store is closed or takes no data.
     problem: Mutex<Option<String>>,
 }
@@ -45,7 +46,7 @@ impl Health {
             keeper: AtomicU64::new(0),
             bypass_until: AtomicU64::new(0),
             next_warning: AtomicU64::new(0),
-            errors: AtomicU64::new(0),
+            errors: Count::default(),
             problem: Mutex::new(None),
         }
     }
@@ -107,16 +108,15 @@ impl Health {
 
     /// Counts and logs an error.
     pub(super) fn report(&self, error: &str) {
-        self.errors.fetch_add(1, Relaxed);
+        self.errors.add(1);
         self.warn(error);
     }
 
     fn warn(&self, problem: &str) {
         let now = self.now();
-        let is_due = self
-            .next_warning
-            .try_update(Relaxed, Relaxed, |next| (now >= next).then_some(now + WARNING_INTERVAL_MS));
-        let level = if is_due.is_ok() { log::Level::Warn } else { log::Level::Debug };
+        let postpone = |next| (now >= next).then_some(now + WARNING_INTERVAL_MS);
+        let is_due = self.next_warning.try_update(Relaxed, Relaxed, postpone).is_ok();
+        let level = if is_due { log::Level::Warn } else { log::Level::Debug };
         log::log!(level, "cache in {}: {problem}; reads fall back to the servers; see `dfs cache`", self.dir);
     }
 
@@ -132,10 +132,6 @@ impl Health {
     pub(super) fn problem(&self) -> Option<String> {
         let is_slow = self.is_slow() || self.is_keeper_stuck();
         is_slow.then(|| SLOW.to_owned()).or_else(|| self.problem.lock().clone())
-    }
-
-    pub(super) fn errors(&self) -> u64 {
-        self.errors.load(Relaxed)
     }
 }
 

@@ -10,9 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_cache::{Priority, Writer};
 use dfs_disk::real::RealDisk;
-use dfs_proto::chunk::Range;
 use dfs_proto::ids::ContentId;
-use tokio::sync::oneshot;
 
 use super::State;
 use super::directory::{self, Directory};
@@ -22,28 +20,9 @@ const REVIEW_MS: u64 = 2_000;
 /// The pause between two attempts to take the lock that a predecessor may still hold.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-#[derive(Debug)]
 pub(super) enum Job {
-    Offer {
-        content: ContentId,
-        offset: u32,
-        data: Bytes,
-        charged: u64,
-    },
-    Insert {
-        content: ContentId,
-        offset: u32,
-        data: Bytes,
-        done: oneshot::Sender<bool>,
-    },
-    Evict {
-        content: ContentId,
-        range: Range,
-        done: oneshot::Sender<bool>,
-    },
-    Flush(oneshot::Sender<()>),
-    /// A file of the store has vanished.
-    Reopen,
+    Offer { content: ContentId, offset: u32, data: Bytes, charged: u64 },
+    Run(Box<dyn FnOnce(&mut Keeper) + Send>),
 }
 
 #[derive(Debug)]
@@ -74,9 +53,8 @@ impl Keeper {
                 state.is_starting.send_if_modified(std::mem::take);
             }
             state.health.note_keeper(false);
-            match jobs
-                .recv_timeout(Duration::from_millis(self.next_review.saturating_sub(state.health.now())))
-            {
+            let until_review = Duration::from_millis(self.next_review.saturating_sub(state.health.now()));
+            match jobs.recv_timeout(until_review) {
                 Ok(job) => {
                     state.health.note_keeper(true);
                     self.serve(job);
@@ -93,19 +71,12 @@ impl Keeper {
                 self.change(|writer| writer.insert(content, offset, &data, Priority::Miss));
                 self.state.queued_bytes.fetch_sub(charged, Ordering::Relaxed);
             }
-            Job::Insert { content, offset, data, done } => {
-                _ = done.send(self.change(|writer| writer.insert(content, offset, &data, Priority::Always)));
-            }
-            Job::Evict { content, range, done } => {
-                _ = done.send(self.change(|writer| writer.evict(content, range).map(|()| true)));
-            }
-            Job::Flush(done) => _ = done.send(()),
-            Job::Reopen => self.close(),
+            Job::Run(job) => job(self),
         }
     }
 
     /// Changes the store, if that is possible. Returns false if not.
-    fn change(&mut self, change: impl FnOnce(&mut Writer<RealDisk>) -> io::Result<bool>) -> bool {
+    pub(super) fn change(&mut self, change: impl FnOnce(&mut Writer<RealDisk>) -> io::Result<bool>) -> bool {
         let Some(writer) = self.writer.as_mut().filter(|_| !self.has_failed) else { return false };
         change(writer).unwrap_or_else(|error| {
             self.has_failed = true;
@@ -117,7 +88,7 @@ impl Keeper {
         })
     }
 
-    fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         self.writer = None;
         // Dropped outside the lock: closing the last descriptor may wait for the disk.
         let reader = self.state.reader.write().take();
@@ -152,9 +123,8 @@ impl Keeper {
             let is_short =
                 capacity < state.limits.bytes && self.writer.as_ref().is_some_and(Writer::is_nearly_full);
             if !had_failed {
-                state.health.set_problem(
-                    is_short.then(|| "it cannot grow, because a tenth of its disk must stay free".to_owned()),
-                );
+                let problem = "it cannot grow, because a tenth of its disk must stay free";
+                state.health.set_problem(is_short.then(|| problem.to_owned()));
             }
         }
     }

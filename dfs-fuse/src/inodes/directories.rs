@@ -32,10 +32,6 @@ impl CachedDir {
 }
 
 impl Inodes {
-    fn cached_dir<T>(&self, ino: Ino, with: impl FnOnce(&mut CachedDir) -> T) -> Option<T> {
-        self.state.lock().known.get_mut(&ino).map(|known| with(&mut known.dir))
-    }
-
     /// Records the root of a new mount.
     pub(crate) fn mounted(&self, root: Ino) {
         self.state.lock().held(root).dir =
@@ -47,17 +43,17 @@ impl Inodes {
     }
 
     pub(crate) fn dir_released(&self, ino: Ino) {
-        self.cached_dir(ino, |dir| dir.handles = dir.handles.saturating_sub(1));
+        self.with_known(ino, |known| known.dir.handles = known.dir.handles.saturating_sub(1));
     }
 
     /// Records a request for an ACL, which the kernel may cache.
     pub(crate) fn acl_requested(&self, ino: Ino) {
-        self.cached_dir(ino, |dir| dir.is_invalid = false);
+        self.with_known(ino, |known| known.dir.is_invalid = false);
     }
 
     /// Returns whether the kernel may cache the directory's attributes in the last reply.
     pub(crate) fn may_cache_dir(&self, ino: Ino) -> bool {
-        self.cached_dir(ino, |dir| dir.uncached_replies == 0).unwrap_or(true)
+        self.with_known(ino, |known| known.dir.uncached_replies == 0).unwrap_or(true)
     }
 
     /// Returns whether an invalidation of the inode needs a notification, and if so assumes that it follows.

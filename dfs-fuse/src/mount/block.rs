@@ -13,6 +13,7 @@ use rustix::fs::{FileType, Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 
 use super::tripwire::Tripwire;
+use crate::checked;
 
 /// The size of the device.
 pub(super) const BYTES: u64 = 4096;
@@ -104,10 +105,6 @@ impl BlockDevice {
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
-}
-
-fn checked(result: libc::c_int) -> io::Result<libc::c_int> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 /// Reads a loop device's number from sysfs. The minor number differs from the index if loop devices may have partitions.

@@ -23,27 +23,23 @@ pub(crate) fn mount(
     let mut data = format!(
         "fd={},rootmode={:o},user_id={},group_id={}",
         device.as_raw_fd(),
-        point.mode() & libc::S_IFMT,
+        point.mode & libc::S_IFMT,
         rustix::process::getuid().as_raw(),
         rustix::process::getgid().as_raw(),
     );
-    if options.default_permissions {
-        data.push_str(",default_permissions");
-    }
-    if allow_other {
-        data.push_str(",allow_other");
-    }
+    data.extend(options.default_permissions.then_some(",default_permissions"));
+    data.extend(allow_other.then_some(",allow_other"));
     let contexts = options.context_options().collect::<Vec<_>>().join(",");
     if !contexts.is_empty() {
         data = format!("{data},{contexts}");
     }
     // No text here can hold a NUL: the sources are validated options and a path from the kernel.
-    let refused = |error: std::io::Error| MountError::Refused(point.path().to_owned(), error);
+    let refused = |error: std::io::Error| MountError::Refused(point.path.to_owned(), error);
     let data = CString::new(data).map_err(|error| refused(error.into()))?;
     // The kernel takes the part after the dot as the subtype.
     let mount = |kind: &str, source: &OsStr| {
         let kind = format!("{kind}.{}", options.subtype);
-        rustix::mount::mount(source, point.path(), kind, options.flags.bits(), &*data)
+        rustix::mount::mount(source, &point.path, kind, options.flags.bits(), &*data)
     };
     let on_block_device = BlockDevice::create().and_then(|(block, tripwire)| {
         block.mount_as(&options.fs_name, |source| mount("fuseblk", source)).map(|()| tripwire)

@@ -1,7 +1,7 @@
 //! fusermount3, the setuid program through which ordinary users mount and unmount.
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, ErrorKind::NotFound};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -26,26 +26,23 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
         .arg("-o")
         .arg(option_list(options, allow_other))
         .arg("--")
-        .arg(point.path())
+        .arg(&point.path)
         .env(SOCKET_VARIABLE, theirs.as_raw_fd().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(missing)?;
+        .map_err(|error| if error.kind() == NotFound { MountError::NoHelper } else { failed(error) })?;
     drop(theirs);
     let received = fd_store::receive(&ours).ok().flatten().and_then(|(_, mut fds)| fds.pop());
     let output = child.wait_with_output().map_err(failed)?;
-    match received {
-        Some(device) if output.status.success() => {
-            // It drops suid and dev for unprivileged users, with a warning.
-            if !output.stderr.is_empty() {
-                crate::print_error(&format!("warning: {PROGRAM}: {}", error_output(&output)));
-            }
-            Ok(device)
-        }
-        Some(_) | None => Err(MountError::Helper(error_output(&output))),
+    let device = received.filter(|_| output.status.success());
+    let device = device.ok_or_else(|| MountError::Helper(error_output(&output)))?;
+    // It drops suid and dev for unprivileged users, with a warning.
+    if !output.stderr.is_empty() {
+        crate::print_error(&format!("warning: {PROGRAM}: {}", error_output(&output)));
     }
+    Ok(device)
 }
 
 /// Unmounts through fusermount3.
@@ -56,14 +53,6 @@ pub(crate) fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
     };
     let output = Command::new(PROGRAM).arg(flags).arg("--").arg(path).stdin(Stdio::null()).output()?;
     if output.status.success() { Ok(()) } else { Err(io::Error::other(error_output(&output))) }
-}
-
-fn missing(error: io::Error) -> MountError {
-    if error.kind() == io::ErrorKind::NotFound {
-        MountError::NoHelper
-    } else {
-        MountError::Helper(error.to_string())
-    }
 }
 
 /// Returns the error output of fusermount3 as one line, without the program's name.

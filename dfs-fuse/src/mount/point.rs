@@ -9,8 +9,9 @@ use super::{Device, MountError, table};
 /// A validated mount point. Its path is absolute and has no symlinks.
 #[derive(Debug)]
 pub(crate) struct MountPoint {
-    path: PathBuf,
-    mode: u32,
+    pub(crate) path: PathBuf,
+    /// The directory's mode, which the kernel needs as the initial mode of the root.
+    pub(super) mode: u32,
     /// A stale mount whose daemon is gone, to be detached first.
     dead: Option<Device>,
 }
@@ -67,15 +68,6 @@ impl MountPoint {
             }
             dead => Ok(dead),
         }
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns the directory's mode, which the kernel needs as the initial mode of the root.
-    pub(crate) fn mode(&self) -> u32 {
-        self.mode
     }
 }
 

@@ -28,7 +28,7 @@ struct Seen {
 }
 
 impl Submounts {
-    pub(super) fn of(ours: Device) -> io::Result<Submounts> {
+    pub(crate) fn of(ours: Device) -> io::Result<Submounts> {
         Ok(Submounts { ours, seen: Mutex::new(Seen { table: File::open(table::PATH)?, any: None }) })
     }
 

@@ -57,12 +57,6 @@ pub(crate) struct Tripwire {
     server: Option<Arc<Server>>,
 }
 
-impl std::fmt::Debug for Tripwire {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tripwire").finish_non_exhaustive()
-    }
-}
-
 /// Serves the backing file. It has no duty until the mount is served.
 #[derive(Default)]
 struct Server(OnceLock<Duty>);
@@ -115,11 +109,10 @@ impl Tripwire {
         sync: impl Fn(bool) -> bool + Send + Sync + 'static,
     ) -> io::Result<()> {
         let duty = Duty { tripwire: Arc::downgrade(self), mount, saved: saved.clone(), sync: Box::new(sync) };
-        if let Some(server) = &self.server {
-            _ = server.0.set(duty);
-            return self.dirty();
+        match &self.server {
+            Some(server) => _ = server.0.set(duty),
+            None => Arc::new(Server(duty.into())).spawn(&self.requests)?,
         }
-        Arc::new(Server(duty.into())).spawn(&self.requests)?;
         self.dirty()
     }
 
@@ -147,10 +140,9 @@ impl Server {
         if let Some(duty) = self.0.get() {
             let last = duty.saved.tripwire_request();
             (duty.sync)(false);
-            [last, last + ID_STEP]
-                .into_iter()
-                .filter(|id| *id != 0)
-                .for_each(|id| _ = reply(requests, id, Err(libc::EIO)));
+            for id in [last, last + ID_STEP].into_iter().filter(|id| *id != 0) {
+                _ = reply(requests, id, Err(libc::EIO));
+            }
         }
         let mut request = vec![0; REQUEST_MAX];
         loop {
@@ -185,13 +177,7 @@ impl Server {
             }
             OPEN => Ok(words(4, &[])),
             READ => Ok(vec![0; length as usize]),
-            WRITE => {
-                if self.sync() {
-                    Ok(words(2, &[(0, length)]))
-                } else {
-                    Err(libc::EIO)
-                }
-            }
+            WRITE => self.sync().then(|| words(2, &[(0, length)])).ok_or(libc::EIO),
             _ => Err(libc::ENOSYS),
         }
     }

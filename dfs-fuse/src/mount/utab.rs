@@ -17,9 +17,8 @@ const DIR: &str = "/run/mount";
 
 /// Adds the entry, if the helper is installed.
 pub(super) fn add(target: &Path) {
-    let Some(entry) = std::fs::read(table::PATH).ok().and_then(|all| table::find(&all, target)) else {
-        return;
-    };
+    let entry = std::fs::read(table::PATH).ok().and_then(|all| table::find(&all, target));
+    let Some(entry) = entry else { return };
     let has_helper = Path::new("/sbin").join(format!("umount.{}", entry.fs_type)).exists();
     if has_helper && let Err(error) = add_in(Path::new(DIR), &entry.source_bytes, target) {
         log::warn!("cannot list the mount in {DIR}/utab: {error}; run `dfs sync` before you unmount it");

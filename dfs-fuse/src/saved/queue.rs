@@ -44,9 +44,8 @@ impl Saved {
                 u64::from_le_bytes(word)
             };
             let head = self.get(Word::QueueHead);
-            for (position, word) in
-                (head..).zip([number, len].into_iter().chain(bytes.chunks(8).map(word_of)))
-            {
+            let words = [number, len].into_iter().chain(bytes.chunks(8).map(word_of));
+            for (position, word) in (head..).zip(words) {
                 self.queue_word(position).store(word, Ordering::Relaxed);
             }
             self.set(Word::QueueHead, self.queue_record(head).2);
@@ -90,10 +89,8 @@ impl Saved {
         while position < self.get(Word::QueueHead) {
             let (number, len, next) = self.queue_record(position);
             let words = (position + HEADER_WORDS..next).map(|at| self.queue_word(at).load(Ordering::Relaxed));
-            changes.push((
-                number,
-                (0..len).zip(words.flat_map(u64::to_le_bytes)).map(|(_, byte)| byte).collect(),
-            ));
+            let bytes = (0..len).zip(words.flat_map(u64::to_le_bytes)).map(|(_, byte)| byte);
+            changes.push((number, bytes.collect()));
             position = next;
         }
         SavedQueue {

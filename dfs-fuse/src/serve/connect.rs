@@ -59,7 +59,7 @@ async fn attempt(
     keyring: &Keyring,
 ) -> anyhow::Result<Client<TcpNet>> {
     let (masters, unix) = (config.spec.masters.clone(), !config.options.tcp_only);
-    let (settings, net) = client_setup(masters, &point.path().display().to_string(), unix, keyring.clone())
+    let (settings, net) = client_setup(masters, &point.path.display().to_string(), unix, keyring.clone())
         .context("cannot read the kernel's boot id")?;
     let error = match Client::connect(with_options(settings, config), net, Arc::new(recalls.clone())).await {
         Ok(client) => return Ok(client),
@@ -86,12 +86,9 @@ pub(super) fn with_options(mut settings: dfs_client::Config, config: &Config) ->
 
 /// Returns whether only an administrator can end the failure.
 fn is_refusal(ConnectError::NoMaster(error): &ConnectError) -> bool {
+    use Status::{Access, NotPermitted, WrongCluster, WrongVersion};
     matches!(
         error,
-        NetError::Malformed
-            | NetError::Status(
-                Status::Access | Status::NotPermitted | Status::WrongVersion | Status::WrongCluster,
-                _
-            )
+        NetError::Malformed | NetError::Status(Access | NotPermitted | WrongVersion | WrongCluster, _)
     )
 }

@@ -49,10 +49,8 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
         Ok(metadata)
     };
     let replace = |checked: &Metadata| {
-        if !program
-            .metadata()
-            .is_ok_and(|now| (now.ino(), now.ctime_nsec()) == (checked.ino(), checked.ctime_nsec()))
-        {
+        let identity = |file: &Metadata| (file.ino(), file.ctime_nsec());
+        if !program.metadata().is_ok_and(|now| identity(&now) == identity(checked)) {
             return anyhow!("{} has changed during the restart; try again", program.display());
         }
         if live.shared.disk_cache.as_ref().is_some_and(|cache| cache.hangs()) {
@@ -78,10 +76,8 @@ async fn check_successor(live: &Live) -> anyhow::Result<(u32, Metadata)> {
     let mut config = live.config.clone();
     config.spec.masters = live.shared.client.masters();
     let mut command = exec::command(Role::Check, &config)?;
-    command
-        .stdin(live.shared.saved.as_fd().try_clone_to_owned()?)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    let saved = live.shared.saved.as_fd().try_clone_to_owned()?;
+    command.stdin(saved).stdout(Stdio::piped()).stderr(Stdio::piped());
     // The binary or its libraries could be on this very mount, so the runtime must not wait for them.
     let spawn = move || std::io::Result::Ok((program.metadata()?, command.spawn()?));
     let (metadata, mut check) = tokio::task::spawn_blocking(spawn).await?.with_context(cannot_run)?;

@@ -28,13 +28,8 @@ use crate::mount::{self, Mount, MountPoint, UnmountMode};
 /// The timeout for closing the session after a failed mount.
 const CLOSE_SESSION_LIMIT: Duration = Duration::from_secs(2);
 
-/// The results of the local checks.
-pub(super) struct Checked {
-    point: MountPoint,
-    admin_port: Option<Bound>,
-}
-
-pub(super) fn check(config: &Config) -> anyhow::Result<Checked> {
+/// Makes the local checks. Returns the mount point and the admin port.
+pub(super) fn check(config: &Config) -> anyhow::Result<(MountPoint, Option<Bound>)> {
     if config.options.timeo_ignored {
         crate::print_error(&"warning: timeo has no effect without soft; a hard mount retries indefinitely");
     }
@@ -45,10 +40,10 @@ pub(super) fn check(config: &Config) -> anyhow::Result<Checked> {
     } else {
         MountPoint::check(at, non_empty)?
     };
-    if let Some(dir) = config.options.cache_dir.as_ref().filter(|dir| dir.starts_with(point.path())) {
+    if let Some(dir) = config.options.cache_dir.as_ref().filter(|dir| dir.starts_with(&point.path)) {
         bail!("cachedir {} is inside the mount point; choose a directory on a local disk", dir.display());
     }
-    Ok(Checked { point, admin_port })
+    Ok((point, admin_port))
 }
 
 /// Returns `None` if it has only detached a stale mount, because the automount under it will trigger a new one.
@@ -56,36 +51,31 @@ pub(super) fn start(
     config: &Config,
     base: Base,
     keyring: &Keyring,
-    Checked { point, admin_port }: Checked,
+    (point, admin_port): (MountPoint, Option<Bound>),
     (runtime, signals): (&Runtime, &mut Signals),
 ) -> anyhow::Result<Option<Live>> {
-    let covered = mount::Device::at(point.path());
-    if covered.is_none() && std::fs::read_dir(point.path()).is_ok_and(|mut entries| entries.next().is_some())
-    {
-        log::warn!("the mount hides the local files in {}", point.path().display());
+    let covered = mount::Device::at(&point.path);
+    if covered.is_none() && std::fs::read_dir(&point.path).is_ok_and(|mut entries| entries.next().is_some()) {
+        log::warn!("the mount hides the local files in {}", point.path.display());
     }
     // A stale mount refuses writes by itself.
-    let protection =
-        (covered.is_none() && !config.wait.is_zero()).then(|| WriteProtection::begin(point.path()));
-    let protection = protection.and_then(|protection| {
-        protection.inspect_err(|error| log::warn!("cannot write-protect the mount point: {error}")).ok()
-    });
-    let connected = runtime.block_on(async {
+    let warn = |error: &_| log::warn!("cannot write-protect the mount point: {error}");
+    let protects = covered.is_none() && !config.wait.is_zero();
+    let protection = protects.then(|| WriteProtection::begin(&point.path).inspect_err(warn).ok()).flatten();
+    let client = runtime.block_on(async {
         tokio::select! {
             connected = connect(config, &point, &base.recalls, keyring) => connected,
             () = signals.any() => Err(anyhow!("interrupted")),
         }
-    });
-    let client = connected?;
-    if let Some(session) = config.dead_session {
-        // Closing the crashed client's session frees its grants and locks, also for this mount's applications.
-        let ended = runtime.block_on(client.end_session_of_dead(SessionId(session)));
-        if let Err(error) = ended {
-            log::warn!("cannot close the crashed client's session: {error}; it will expire");
-        }
+    })?;
+    // Closing the crashed client's session frees its grants and locks, also for this mount's applications.
+    if let Some(session) = config.dead_session
+        && let Err(error) = runtime.block_on(client.end_session_of_dead(SessionId(session)))
+    {
+        log::warn!("cannot close the crashed client's session: {error}; it will expire");
     }
     // A second mount would cover the one that the automounter creates for a concurrent access.
-    if config.dead_device.is_some() && mount::is_automounted(point.path()) {
+    if config.dead_device.is_some() && mount::is_automounted(&point.path) {
         close_session(runtime, &client);
         mount::clear_dead(&point)?;
         return Ok(None);
@@ -105,8 +95,8 @@ pub(super) fn start(
         // fusermount3 needs a writable directory.
         let protection = protection.filter(|_| rustix::process::geteuid().is_root());
         let excluded = mount::exclude_others();
-        if !config.replace_dead && mount::Device::at(point.path()).is_some() {
-            bail!("another filesystem was mounted on {} meanwhile", point.path().display());
+        if !config.replace_dead && mount::Device::at(&point.path).is_some() {
+            bail!("another filesystem was mounted on {} meanwhile", point.path.display());
         }
         let (mount, device, tripwire) = Mount::new(point, &config.options, config.options.allows_others())?;
         drop((protection, excluded));

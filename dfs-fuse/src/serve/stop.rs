@@ -300,18 +300,10 @@ async fn try_unmount(mount: &Arc<Mount>, mode: UnmountMode, limit: Duration) -> 
     let mount = Arc::clone(mount);
     let unmounting = tokio::task::spawn_blocking(move || mount.unmount(mode));
     match tokio::time::timeout(limit, unmounting).await {
-        Ok(Ok(Ok(()))) => true,
-        Ok(Ok(Err(error))) => {
-            log::debug!("unmount ({mode:?}): {error}");
-            false
-        }
-        Ok(Err(panicked)) => {
-            log::error!("unmount ({mode:?}): {panicked}");
-            false
-        }
-        Err(_elapsed) => {
-            log::debug!("unmount ({mode:?}): timed out after {limit:?}");
-            false
-        }
+        Ok(Ok(Ok(()))) => return true,
+        Ok(Ok(Err(error))) => log::debug!("unmount ({mode:?}): {error}"),
+        Ok(Err(panicked)) => log::error!("unmount ({mode:?}): {panicked}"),
+        Err(_elapsed) => log::debug!("unmount ({mode:?}): timed out after {limit:?}"),
     }
+    false
 }

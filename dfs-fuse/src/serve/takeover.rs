@@ -52,7 +52,6 @@ pub(crate) struct Setup {
 }
 
 /// The descriptors that keep a mount alive between two clients.
-#[derive(Debug)]
 pub(crate) struct Held {
     pub(crate) device: Device,
     pub(crate) saved: Saved,
@@ -160,9 +159,8 @@ pub(super) fn start(
             let pages = shared.pages.clone();
             async move { pages.invalidator.invalidate(ino).await }
         };
-        let pages = tokio::spawn(
-            shared.open_inodes().into_iter().map(invalidate).collect::<JoinSet<()>>().join_all(),
-        );
+        let invalidations: JoinSet<()> = shared.open_inodes().into_iter().map(invalidate).collect();
+        let pages = tokio::spawn(invalidations.join_all());
         if has_crashed {
             _ = tokio::join!(shared.callbacks.drop_inherited(cached), timeout(PAGES_WAIT, pages));
         }
@@ -178,17 +176,13 @@ async fn reconnect(shared: &Shared, has_crashed: bool, is_restart: bool) {
     while !has_crashed && shared.client.session_left().is_none() {
         sleep(RECHECK).await;
     }
-    shared.control.end(match shared.saved.session() {
-        _ if has_crashed => Some("its client crashed, and another one has taken over".to_owned()),
-        now if now != session => {
-            Some("the new client runs, but the session expired and its locks are lost".to_owned())
-        }
-        _ if !is_restart => Some(
-            "the installed binary failed, and the previous one has taken over; see the client's log"
-                .to_owned(),
-        ),
-        _ => None,
-    });
+    let error = match shared.saved.session() {
+        _ if has_crashed => "its client crashed, and another one has taken over",
+        now if now != session => "the new client runs, but the session expired and its locks are lost",
+        _ if is_restart => return shared.control.end(None),
+        _ => "the installed binary failed, and the previous one has taken over; see the client's log",
+    };
+    shared.control.end(Some(error.to_owned()));
 }
 
 async fn open_admin_port(config: Config, shared: Arc<Shared>, keyring: Keyring) {

@@ -58,10 +58,8 @@ impl Channel {
     pub(crate) fn reconnect(&self) -> io::Result<Channel> {
         let (ours, theirs) = Channel::pair()?;
         // SAFETY: both descriptors are open, and each keeps its owner.
-        match unsafe { libc::dup3(ours.0.as_raw_fd(), self.0.as_raw_fd(), libc::O_CLOEXEC) } {
-            -1 => Err(io::Error::last_os_error()),
-            _ => Ok(theirs),
-        }
+        crate::checked(unsafe { libc::dup3(ours.0.as_raw_fd(), self.0.as_raw_fd(), libc::O_CLOEXEC) })?;
+        Ok(theirs)
     }
 
     pub(crate) fn deposit(&self, fds: &[BorrowedFd<'_>]) {

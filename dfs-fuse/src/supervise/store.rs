@@ -54,7 +54,7 @@ impl Store {
         let cannot = "cannot take over the stored mount; run the release that made it, or unmount it and its bind mounts";
         let held = Held::new(fds, true).context(cannot)?;
         let Setup { mount, .. } = held.saved.setup().context(cannot)?;
-        if mount.path() == mount_point && Device::at(mount_point) == Some(mount.device()) {
+        if mount.path() == mount_point && Device::at(mount_point) == Some(mount.device) {
             return Ok(Some(held));
         }
         // End the stored mount: no client will serve it, so processes that still use it would wait forever.

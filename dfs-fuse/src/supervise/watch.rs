@@ -47,12 +47,11 @@ pub(super) struct Client {
 /// Blocks the control signals, and returns a descriptor that delivers them.
 pub(super) fn catch_signals() -> io::Result<OwnedFd> {
     exec::block_signals();
+    let flags = libc::SFD_CLOEXEC | libc::SFD_NONBLOCK;
     // SAFETY: the set is valid, and the kernel copies it.
-    match unsafe { libc::signalfd(-1, &exec::control_signals(), libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) } {
-        -1 => Err(io::Error::last_os_error()),
-        // SAFETY: the descriptor is new.
-        fd => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
-    }
+    let fd = crate::checked(unsafe { libc::signalfd(-1, &exec::control_signals(), flags) })?;
+    // SAFETY: the descriptor is new.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 impl Client {
@@ -113,12 +112,9 @@ impl Supervisor {
             return true;
         }
         let pipe = client.starting.as_ref().map(|child| child.pipe.as_fd());
-        let others = [Some(client.channel.as_fd()), self.signals.as_ref().map(AsFd::as_fd)];
-        let mut fds: Vec<_> = pipe
-            .into_iter()
-            .chain(others.into_iter().flatten())
-            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
-            .collect();
+        let fds = [pipe, Some(client.channel.as_fd()), self.signals.as_ref().map(AsFd::as_fd)];
+        let mut fds: Vec<_> =
+            fds.into_iter().flatten().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
         poll(&mut fds, Some(&TICK)).is_ok() && pipe.is_some() && !fds[0].revents().is_empty()
     }
 
@@ -145,10 +141,8 @@ impl Supervisor {
         };
         let fds = [held.fds(), vec![client.channel.as_fd()]].concat();
         let error = exec::replace(Role::supervisor(&fds, client.pid, mounted), &self.config, &fds);
-        self.log(
-            Level::Error,
-            &format!("the supervisor cannot execute {}: {error}", exec::program().display()),
-        );
+        let program = exec::program().display();
+        self.log(Level::Error, &format!("the supervisor cannot execute {program}: {error}"));
     }
 
     fn forward_signals(&mut self, client: &Client) {
@@ -198,10 +192,8 @@ impl Supervisor {
             _ = sd_notify::notify(&[NotifyState::Watchdog]);
         }
         if client.mounted().is_some() && self.held.is_some() && now.duration_since(*heard) >= period {
-            self.log(
-                Level::Error,
-                &format!("the mount has not responded for {} s; killing its client", period.as_secs()),
-            );
+            let line = format!("the mount has not responded for {} s; killing its client", period.as_secs());
+            self.log(Level::Error, &line);
             client.signal(Signal::KILL);
             *heard = now;
         }

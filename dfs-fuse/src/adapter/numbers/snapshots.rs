@@ -78,7 +78,7 @@ impl Series {
 type Range = (Series, u64);
 
 /// The kernel's references to one number.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Node {
     ino: Ino,
     /// The inode's size, mtime and ctime.
@@ -93,20 +93,6 @@ struct Node {
     record: Option<Record>,
 }
 
-impl Node {
-    fn new(ino: Ino, version: (u64, Timespec, Timespec), generation: u64) -> Node {
-        Node {
-            ino,
-            version,
-            generation,
-            open_before: Vec::new(),
-            lookups: 0,
-            earlier_lookups: 0,
-            record: None,
-        }
-    }
-}
-
 /// The number and generation for an entry reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Binding {
@@ -116,7 +102,7 @@ pub(super) struct Binding {
     pub(super) replaced: Option<(Ino, u64)>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SnapshotNumbers {
     /// By tag, so it has fewer than 2^19 entries.
     series: HashMap<u64, Series>,
@@ -132,22 +118,15 @@ pub(super) struct SnapshotNumbers {
 }
 
 impl SnapshotNumbers {
-    pub(super) fn new(root: Ino) -> SnapshotNumbers {
+    pub(super) fn new(root: Ino, saved: Option<Saved>) -> SnapshotNumbers {
         let mounted = (root.is_in_snapshot() && !is_snapshots_dir(root)).then_some(tag(root));
         SnapshotNumbers {
             series: mounted.iter().map(|tag| (*tag, Series::Mounted)).collect(),
             newest: mounted.iter().map(|tag| (Series::Mounted, *tag)).collect(),
-            diverted: HashSet::new(),
-            blocks: HashMap::new(),
-            ranges: HashMap::new(),
             blocks_max: BLOCKS_KEPT,
-            nodes: HashMap::new(),
-            saved: None,
+            saved,
+            ..SnapshotNumbers::default()
         }
-    }
-
-    pub(super) fn saving_in(self, saved: Option<Saved>) -> SnapshotNumbers {
-        SnapshotNumbers { saved, ..self }
     }
 
     /// Restores a predecessor's number. The kernel returns all its references at once, so one stands for them.
@@ -158,8 +137,8 @@ impl SnapshotNumbers {
             let newest = self.newest.entry(Series::Named(root, name)).or_default();
             *newest = tag(ino).max(*newest);
         }
-        let node = Node::new(ino, Default::default(), generation);
-        self.nodes.insert(number, Node { lookups: 1, record: Some(record), ..node });
+        let node = Node { ino, generation, lookups: 1, record: Some(record), ..Node::default() };
+        self.nodes.insert(number, node);
     }
 
     /// Records an entry of a `.snapshots` directory. A late reply that names a replaced snapshot changes nothing.
@@ -226,12 +205,13 @@ impl SnapshotNumbers {
             self.diverted.insert(ino);
             number = self.number(ino);
         }
-        let node = self.nodes.entry(number).or_insert_with(|| Node::new(ino, version, tag(ino)));
+        let new = |generation| Node { ino, version, generation, ..Node::default() };
+        let node = self.nodes.entry(number).or_insert_with(|| new(tag(ino)));
         let replaced = (node.ino != ino).then_some((node.ino, node.lookups));
         if replaced.is_some() {
             let generation = if open.is_empty() { tag(ino) } else { node.generation };
             let earlier_lookups = node.earlier_lookups + node.lookups;
-            *node = Node { open_before: open, earlier_lookups, ..Node::new(ino, version, generation) };
+            *node = Node { open_before: open, earlier_lookups, ..new(generation) };
         }
         if let (None, Some(saved)) = (&node.record, &self.saved) {
             let series = match self.series.get(&tag(ino)) {
@@ -274,14 +254,14 @@ mod tests {
     }
 
     fn with_snapshot(name: &[u8], tag: u64) -> SnapshotNumbers {
-        let mut numbers = SnapshotNumbers::new(Ino::ROOT);
+        let mut numbers = SnapshotNumbers::new(Ino::ROOT, None);
         numbers.note_snapshot(name, ino(tag, DIR));
         numbers
     }
 
     #[test]
     fn numbers_are_distinct_and_below_2_to_the_53_with_the_most_snapshots() {
-        let (mut numbers, mut seen) = (SnapshotNumbers::new(Ino::ROOT), HashSet::new());
+        let (mut numbers, mut seen) = (SnapshotNumbers::new(Ino::ROOT, None), HashSet::new());
         for tag in DIRECTORY_TAG - 65_536..=DIRECTORY_TAG {
             if tag != DIRECTORY_TAG {
                 numbers.note_snapshot(&(tag % 1024).to_le_bytes(), ino(tag, tag / 1024));
@@ -299,7 +279,7 @@ mod tests {
         for tag in [1, 600] {
             assert_eq!(with_snapshot(b"nightly", tag).number(ino(tag, 9)), 6_870_002_741_280_777);
         }
-        let [first, second] = [3, 4].map(|tag| SnapshotNumbers::new(ino(tag, DIR)).number(ino(tag, 9)));
+        let [first, second] = [3, 4].map(|tag| SnapshotNumbers::new(ino(tag, DIR), None).number(ino(tag, 9)));
         assert_eq!(first, second);
     }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::adapter::appends::reader_index;
 use crate::saved::{Entry, Record, Saved};
-use crate::stats::Kind;
+use crate::stats::{Effect, Kind};
 
 /// A wait this long is an outage: it outlasts the failover from a dead chunk server.
 const OUTAGE: Duration = Duration::from_secs(15);
@@ -118,7 +118,7 @@ impl Registration {
 
     /// Returns whether the call is read-only and follows one that a signal ended within [`AFTERMATH`].
     pub(super) fn follows_signal(&self, pid: u32, kind: Kind) -> bool {
-        pid != 0 && is_read_only(kind) && self.signalled().contains_key(&pid)
+        pid != 0 && kind.effect() == Effect::ReadOnly && self.signalled().contains_key(&pid)
     }
 
     fn signalled(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
@@ -146,32 +146,8 @@ pub(super) fn ends_call(kind: Kind, signals: Option<u64>, waited: Duration) -> b
     match kind {
         // Databases treat a failed sync as fatal, and PostgreSQL requests checkpoints with SIGINT.
         Kind::Fsync | Kind::Fsyncdir | Kind::Flush => stops && outage,
-        _ => stops || outage && signals & AMBIGUOUS != 0 && is_read_only(kind),
+        _ => stops || outage && signals & AMBIGUOUS != 0 && kind.effect() == Effect::ReadOnly,
     }
-}
-
-/// Returns whether the request changes nothing, so that the caller can repeat it safely.
-fn is_read_only(kind: Kind) -> bool {
-    use Kind::{
-        Access, Getattr, Getlk, Getxattr, Listxattr, Lookup, Lseek, Open, Opendir, Read, Readdir, Readlink,
-        Statfs,
-    };
-    matches!(
-        kind,
-        Lookup
-            | Getattr
-            | Readlink
-            | Open
-            | Read
-            | Lseek
-            | Getlk
-            | Readdir
-            | Statfs
-            | Getxattr
-            | Listxattr
-            | Opendir
-            | Access
-    )
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub(super) enum Started<F: Future> {
 }
 
 /// The slot and waker of one operation.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Parking {
     slot: Mutex<Slot>,
 }
@@ -42,7 +42,7 @@ enum Slot {
 }
 
 /// All parked operations.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Parked {
     /// Oldest first. Operations that have resumed leave dead references.
     queue: Mutex<VecDeque<(Instant, Weak<Parking>)>>,
@@ -60,19 +60,14 @@ pub(super) fn begin<F: Future>(mut operation: Pin<Box<F>>) -> Started<F> {
 
 impl Parking {
     fn resume(&self) {
-        let resumed = {
-            let mut slot = self.slot.lock();
-            match std::mem::replace(&mut *slot, Slot::Gone) {
-                Slot::Empty | Slot::Woken => {
-                    *slot = Slot::Woken;
-                    None
-                }
-                Slot::Waits(rest, runtime) => Some((rest, runtime)),
-                Slot::Gone => None,
+        let mut slot = self.slot.lock();
+        match std::mem::replace(&mut *slot, Slot::Gone) {
+            Slot::Empty | Slot::Woken => *slot = Slot::Woken,
+            Slot::Waits(rest, runtime) => {
+                drop(slot);
+                runtime.spawn(rest);
             }
-        };
-        if let Some((rest, runtime)) = resumed {
-            runtime.spawn(rest);
+            Slot::Gone => {}
         }
     }
 }
@@ -90,13 +85,8 @@ impl Wake for Parking {
 impl Parked {
     /// Parks the remainder of an operation until it is woken.
     pub(super) fn park(&self, parking: Arc<Parking>, rest: Rest, runtime: &Handle) {
-        let woken = {
-            let mut slot = parking.slot.lock();
-            let woken = matches!(*slot, Slot::Woken);
-            *slot = Slot::Waits(rest, runtime.clone());
-            woken
-        };
-        if woken {
+        let before = std::mem::replace(&mut *parking.slot.lock(), Slot::Waits(rest, runtime.clone()));
+        if matches!(before, Slot::Woken) {
             parking.resume();
         } else {
             self.queue.lock().push_back((Instant::now(), Arc::downgrade(&parking)));
@@ -109,28 +99,10 @@ impl Parked {
         loop {
             tokio::time::sleep(age).await;
             let now = Instant::now();
-            while let Some(old) = self.pop_older(now, age) {
-                if let Some(parking) = old.upgrade() {
-                    parking.resume();
-                }
+            let pop_old = || self.queue.lock().pop_front_if(|(since, _)| now.duration_since(*since) >= age);
+            for parking in std::iter::from_fn(pop_old).filter_map(|(_, old)| old.upgrade()) {
+                parking.resume();
             }
         }
-    }
-
-    fn pop_older(&self, now: Instant, age: Duration) -> Option<Weak<Parking>> {
-        let mut queue = self.queue.lock();
-        let is_old = queue.front().is_some_and(|(since, _)| now.duration_since(*since) >= age);
-        if is_old { queue.pop_front().map(|(_, parking)| parking) } else { None }
-    }
-}
-
-impl std::fmt::Debug for Slot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Slot::Empty => "Empty",
-            Slot::Woken => "Woken",
-            Slot::Waits(..) => "Waits",
-            Slot::Gone => "Gone",
-        })
     }
 }

@@ -15,14 +15,8 @@ use crate::stats::{Kind, RequestInfo};
 const LINES: u32 = 10;
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Never held together with another lock.
-static RATE_LIMIT: Mutex<Option<RateLimit>> = Mutex::new(None);
-
-#[derive(Clone, Copy, Debug)]
-struct RateLimit {
-    since: Instant,
-    lines: u32,
-}
+/// The start of the current period, and its log lines so far. Never held together with another lock.
+static RATE_LIMIT: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 
 /// An application's system call.
 #[derive(Clone, Copy, Debug)]
@@ -77,9 +71,9 @@ impl Call {
 /// Returns the suffix for the next log line, or `None` if the line must be suppressed.
 fn may_log(now: Instant) -> Option<&'static str> {
     let mut limit = RATE_LIMIT.lock();
-    let old = limit.filter(|limit| now.saturating_duration_since(limit.since) < PERIOD);
-    let RateLimit { since, lines } = old.unwrap_or(RateLimit { since: now, lines: 0 });
-    *limit = Some(RateLimit { since, lines: lines.saturating_add(1) });
+    let current = limit.filter(|(since, _)| now.saturating_duration_since(*since) < PERIOD);
+    let (since, lines) = current.unwrap_or((now, 0));
+    *limit = Some((since, lines.saturating_add(1)));
     match lines + 1 {
         ..LINES => Some(""),
         LINES => Some("; suppressing further failures for up to 10 s"),
