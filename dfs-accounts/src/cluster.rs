@@ -44,14 +44,12 @@ impl Cluster {
             options.credential(file);
         }
         let root = options.connect(&args.master).await?.with_credentials(Credentials::new(0, 0));
-        match Cluster::open(&root, args).await {
-            Ok(cluster) => Ok(cluster),
-            Err(error) => {
-                // Otherwise other clients would wait for the session to expire.
-                drop(root.close().await);
-                Err(error)
-            }
+        let opened = Cluster::open(&root, args).await;
+        if opened.is_err() {
+            // Otherwise other clients would wait for the session to expire.
+            drop(root.close().await);
         }
+        opened
     }
 
     /// Deletes expired login sessions and share links, and those of removed accounts.

@@ -16,9 +16,7 @@ use dfs_client::fs::ConnectOptions;
 use dfs_manage::options;
 use dfs_proto::words::in_words;
 
-use crate::Cluster;
-use crate::ClusterArgs;
-use crate::shares;
+use crate::{Cluster, ClusterArgs, shares};
 
 /// How long a request is retried during an outage. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,10 +48,8 @@ pub fn share(cluster: &ClusterArgs, command: options::share::Command, json: bool
 fn explain_missing_target(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref() {
         Some(shares::Error::Target(cause)) if cause.errno() == libc::ENOENT => {
-            anyhow!(
-                "{}; use a path from the cluster's root, without the mount point",
-                in_words(error.as_ref())
-            )
+            let error = in_words(error.as_ref());
+            anyhow!("{error}; use a path from the cluster's root, without the mount point")
         }
         _ => error,
     }

@@ -58,12 +58,11 @@ impl State {
             Err(_) => DirBuilder::new().mode(0o700).create(cluster, path).await,
         };
         match created {
-            Ok(()) => {}
             Err(error) if error.errno() == libc::EEXIST => {}
             Err(error) if matches!(error.errno(), libc::EACCES | libc::EROFS) => {
                 bail!("{error}; the gateway needs a writable credential: create its token with --squash none")
             }
-            Err(error) => return Err(error).context("cannot create the state directory (--state-dir)"),
+            created => created.context("cannot create the state directory (--state-dir)")?,
         }
         let fs = cluster.with_root(path).await?.with_umask(0o077);
         let dir = fs.metadata("/").await?;

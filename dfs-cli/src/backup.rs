@@ -9,8 +9,8 @@ use dfs_manage::progress::Progress;
 use dfs_proto::control::{ListLog, LogListing};
 
 use crate::connect::Target;
-use crate::offline::run_master;
-use crate::output::ended;
+use crate::offline::run_master_watched;
+use crate::programs::option;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
@@ -34,36 +34,25 @@ pub(crate) struct RestoreArgs {
     encryption: Requirement,
 }
 
-pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
-    ended(copy_log(target, args), ExitCode::FAILURE)
-}
-
-fn copy_log(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn backup(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
     args.encryption.check(&args.to)?;
     let LogListing { snapshots, segments, .. } = target.connection(None)?.call(&ListLog {})?;
     // All addresses, not the leader's alone: it may fail before the master's binary has learned the others.
     let (masters, credential) = (target.addr(None)?, target.credential()?);
     let size = snapshots.iter().map(|one| one.len).chain(segments.iter().map(|one| one.len)).sum();
     let fetched = |progress: &Progress| progress.at(bytes_in(&args.to));
-    run_master(target, Progress::of_bytes("copying the log", size), fetched, |master| {
+    run_master_watched(target, Progress::of_bytes("copying the log", size), fetched, |master| {
         master.arg("backup").arg("--from").arg(masters.to_string()).arg("--to").arg(&args.to);
         master.arg("--credential").arg(credential.option());
     })
 }
 
-pub(crate) fn restore(target: &Target, args: &RestoreArgs) -> ExitCode {
-    ended(load_backup(target, args), ExitCode::FAILURE)
-}
-
-fn load_backup(target: &Target, args: &RestoreArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn restore(target: &Target, args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     args.to.iter().try_for_each(|dir| args.encryption.check(dir))?;
     let progress = Progress::of_bytes("checking the backup", bytes_in(&args.from));
     let written = |progress: &Progress| progress.at(args.to.as_deref().map_or(0, bytes_in));
-    run_master(target, progress, written, |master| {
-        master.arg("restore").arg("--backup").arg(&args.from);
-        if let Some(dir) = &args.to {
-            master.arg("--data").arg(dir);
-        }
+    run_master_watched(target, progress, written, |master| {
+        master.arg("restore").arg("--backup").arg(&args.from).args(option("--data", args.to.as_ref()));
     })
 }
 

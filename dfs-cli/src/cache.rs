@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use dfs_daemon::mount_cache::CacheStatus;
 use dfs_daemon::mount_status::{self, STATUS_XATTR};
 use rustix::io::Errno;
 use serde::Serialize;
 
 use crate::mounts;
-use crate::output::{Tone, bytes, counted, pairs, print_json, shown};
+use crate::output::{Pairs, Tone, bytes, counted, print_json, shown};
 
 const HOW_TO_ENABLE: &str = "mount with -o cachedir=DIR,cachesize=SIZE";
 
@@ -48,10 +48,8 @@ pub(crate) fn run(args: &Args, json: bool) -> anyhow::Result<()> {
 /// Returns the state of the cache of the mount that `path` is on.
 pub(crate) fn status(path: &Path) -> anyhow::Result<CacheStatus> {
     match mount_status::read(path, STATUS_XATTR) {
-        Ok(status) => status
-            .cache
-            .map(|cache| *cache)
-            .with_context(|| format!("the mount of {} has no disk cache; {HOW_TO_ENABLE}", shown(path))),
+        Ok(mount_status::Status { cache: Some(cache), .. }) => Ok(*cache),
+        Ok(_) => bail!("the mount of {} has no disk cache; {HOW_TO_ENABLE}", shown(path)),
         Err(Errno::NODATA | Errno::OPNOTSUPP) => bail!("{} is not on a dfs mount", shown(path)),
         Err(error) => Err(anyhow!(std::io::Error::from(error)).context(shown(path))),
     }
@@ -66,15 +64,14 @@ fn print(Report { path, cache }: &Report) {
     let percent =
         (u128::from(cache.hit_bytes) * 100).checked_div(u128::from(cache.hit_bytes + cache.miss_bytes));
     let share = percent.map(|percent| format!(" ({percent} %)")).unwrap_or_default();
-    let (state, tone) =
-        cache.problem.clone().map_or(("working".to_owned(), Tone::Good), |problem| (problem, Tone::Bad));
-    pairs(&[
-        ("Mount", path.clone(), Tone::Plain),
-        ("Directory", cache.directory.clone(), Tone::Plain),
-        ("State", state, tone),
-        ("Size", size, Tone::Plain),
-        ("Hits", traffic(cache.hits, cache.hit_bytes) + &share, Tone::Plain),
-        ("Misses", traffic(cache.misses, cache.miss_bytes), Tone::Plain),
-        ("Errors", cache.errors.to_string(), Tone::Plain),
-    ]);
+    let (state, tone) = cache.problem.as_deref().map_or(("working", Tone::Good), |why| (why, Tone::Bad));
+    let mut page = Pairs::default();
+    page.plain("Mount", path);
+    page.plain("Directory", &cache.directory);
+    page.toned("State", state, tone);
+    page.plain("Size", size);
+    page.plain("Hits", traffic(cache.hits, cache.hit_bytes) + &share);
+    page.plain("Misses", traffic(cache.misses, cache.miss_bytes));
+    page.plain("Errors", cache.errors);
+    page.print();
 }

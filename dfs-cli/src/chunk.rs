@@ -15,7 +15,7 @@ use dfs_proto::words::path_in_words;
 
 use crate::connect::Target;
 use crate::file::fragment_list;
-use crate::output::{Tone, cost, from_root, pairs, print_json, say, shown, span};
+use crate::output::{Pairs, cost, from_root, print_json, say, shown, span};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -38,12 +38,12 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         return print_json(&json(&report));
     }
     let heat = &report.heat;
-    let holder =
-        |(at, name): (usize, &String)| match (report.utilisation.get(at), report.utilisation_unknown.get(at))
-        {
-            (Some(permille), None | Some(false)) => format!("{name} ({} % busy)", permille / 10),
-            _ => format!("{name} (utilisation unknown)"),
-        };
+    let holder = |(at, name): (usize, &String)| match report.utilisation.get(at) {
+        Some(permille) if report.utilisation_unknown.get(at) != Some(&true) => {
+            format!("{name} ({} % busy)", permille / 10)
+        }
+        _ => format!("{name} (utilisation unknown)"),
+    };
     let holders: Vec<String> = heat.replicas.iter().enumerate().map(holder).collect();
     let rates = report.rates.clone().unwrap_or_else(|| ExplainedRates {
         total: cost(heat.recent_milli),
@@ -53,21 +53,19 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     });
     let goal =
         if report.stripe.is_some() { "for read load".to_owned() } else { format!("goal {}", heat.goal) };
-    let lines = [
-        ("chunk", heat.chunk.to_string()),
-        ("file", format!("{}, chunk {}", from_root(&heat.path), heat.index.0)),
-        ("layout", report.layout.clone().unwrap_or_default()),
-        ("fragments", report.stripe.as_ref().map(fragment_list).unwrap_or_default()),
-        ("replicas", format!("{} ({goal}, at most {})", holders.len(), report.max_replicas)),
-        ("servers", holders.join("  ")),
-        ("read load", format!("{} per replica, {} in total", rates.per_replica, rates.total)),
-        ("max threshold", format!("{} per replica", rates.max)),
-        ("min threshold", format!("{} per replica", rates.min)),
-        ("basis", heat.thresholds.as_ref().map(|own| own.basis.clone()).unwrap_or_default()),
-        ("reason", report.now.clone()),
-    ];
-    let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());
-    pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)).collect::<Vec<_>>());
+    let mut page = Pairs::default();
+    page.plain("chunk", heat.chunk);
+    page.plain("file", format!("{}, chunk {}", from_root(&heat.path), heat.index.0));
+    page.plain("layout", report.layout.as_deref().unwrap_or_default());
+    page.plain("fragments", report.stripe.as_ref().map(fragment_list).unwrap_or_default());
+    page.plain("replicas", format!("{} ({goal}, at most {})", holders.len(), report.max_replicas));
+    page.plain("servers", holders.join("  "));
+    page.plain("read load", format!("{} per replica, {} in total", rates.per_replica, rates.total));
+    page.plain("max threshold", format!("{} per replica", rates.max));
+    page.plain("min threshold", format!("{} per replica", rates.min));
+    page.plain("basis", heat.thresholds.as_ref().map_or("", |own| &own.basis));
+    page.plain("reason", &report.now);
+    page.print_non_empty();
     println!();
     if report.past.is_empty() {
         say!("No changes since the master started.");

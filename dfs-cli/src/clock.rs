@@ -12,39 +12,52 @@ pub(crate) fn ago(age: Duration) -> Timespec {
     Timespec { sec: time.as_secs().try_into().unwrap_or(i64::MAX), nsec: time.subsec_nanos() }
 }
 
-/// Measures elapsed time.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Stopwatch {
-    began: Instant,
+#[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
+fn now() -> Instant {
+    Instant::now()
 }
 
+/// Runs a blocking call on a thread of its own. Returns `None` if it has not ended after `limit`.
+pub(crate) fn within<T: Send + 'static>(
+    limit: Duration,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(call()).ok());
+    receiver.recv_timeout(limit).ok()
+}
+
+/// Measures elapsed time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stopwatch(Instant);
+
 impl Stopwatch {
-    #[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
     pub(crate) fn start() -> Stopwatch {
-        Stopwatch { began: Instant::now() }
+        Stopwatch(now())
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.0.elapsed()
     }
 }
 
 /// A bound on waiting.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Deadline {
-    until: Instant,
-}
+pub(crate) struct Deadline(Instant);
 
 impl Deadline {
     /// Returns the deadline that is `wait` from now.
-    #[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
     pub(crate) fn after(wait: Duration) -> Deadline {
-        Deadline { until: Instant::now() + wait }
+        Deadline(now() + wait)
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
     pub(crate) fn passed(&self) -> bool {
-        Instant::now() >= self.until
+        now() >= self.0
+    }
+
+    /// Like [`Deadline::poll`], for a condition. Returns whether it was met.
+    pub(crate) fn wait_for(&self, mut is_met: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<bool> {
+        Ok(self.poll(|| Ok(is_met()?.then_some(())))?.is_some())
     }
 
     /// Polls `ready` every 10 ms until it returns a value or the deadline has passed.
@@ -53,13 +66,10 @@ impl Deadline {
         mut ready: impl FnMut() -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<Option<T>> {
         loop {
-            if let Some(found) = ready()? {
-                return Ok(Some(found));
+            match ready()? {
+                None if !self.passed() => std::thread::sleep(Duration::from_millis(10)),
+                result => return Ok(result),
             }
-            if self.passed() {
-                return Ok(None);
-            }
-            std::thread::sleep(Duration::from_millis(10));
         }
     }
 }

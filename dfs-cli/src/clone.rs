@@ -39,11 +39,8 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     };
     let total = total.with_context(|| format!("cannot clone {names}"))?;
     ensure!(total.created > 0 || total.skipped == 0, "cannot clone {names}: permission denied");
-    copy_tree::report(
-        &total,
-        target.json,
-        &format!("Cloned {names}: {}.", counted(total.created, "entry", "entries")),
-    )
+    let summary = format!("Cloned {names}: {}.", counted(total.created, "entry", "entries"));
+    copy_tree::report(&total, target.json, &summary)
 }
 
 fn copy(from: Ino, to: &Location) -> anyhow::Result<CopyProgress> {

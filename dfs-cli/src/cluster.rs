@@ -4,7 +4,6 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use dfs_daemon::master_options::NewCluster;
-use dfs_manage::progress::Progress;
 
 use crate::connect::Target;
 use crate::offline::run_master;
@@ -19,10 +18,5 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(target: &Target, Command::Create(args): &Command) -> anyhow::Result<ExitCode> {
-    run_master(
-        target,
-        Progress::show("creating the cluster"),
-        |_| {},
-        |master| args.pass_to(master.args(["init", "--secure"])),
-    )
+    run_master(target, "creating the cluster", |master| args.pass_to(master.args(["init", "--secure"])))
 }

@@ -19,7 +19,7 @@ use dfs_proto::status::Status;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target, status_of};
 use crate::damaged::{byte_ranges, format_ranges};
-use crate::output::{Tone, confirm, counted, print_json, say, shown, warn};
+use crate::output::{Pairs, Tone, confirm, counted, print_json, say, shown, warn};
 use crate::server;
 
 pub(crate) const ADVICE: &str = "Where replicas differ without a majority, `dfs conflict export PATH --from SERVER --to FILE` writes a \
@@ -120,11 +120,8 @@ fn conflicts_of(target: &Target, path: Option<&Path>) -> anyhow::Result<(Connect
     if let Some(dir) = path.filter(|path| path.is_dir()) {
         bail!("{} is a directory; name a file, or run `dfs conflict list` without a path", shown(dir));
     }
-    if let Some(missing) = path.filter(|path| matches!(path.try_exists(), Ok(false))) {
-        bail!(
-            "{} does not exist; give the file's path on a mount, or only --chunk if it was deleted",
-            shown(missing)
-        );
+    if let Some(missing) = path.filter(|path| matches!(path.try_exists(), Ok(false))).map(shown) {
+        bail!("{missing} does not exist; give the file's path on a mount, or only --chunk if it was deleted");
     }
     let ino = path.map(|path| target.inode_of(path)).transpose()?;
     let conn = target.connection(path)?;
@@ -136,12 +133,8 @@ impl Selection {
     fn find(&self, target: &Target) -> anyhow::Result<(Connection, Vec<ConflictReport>)> {
         let (conn, mut conflicts) = conflicts_of(target, self.path.as_deref())?;
         conflicts.retain(|conflict| self.chunk.is_none_or(|chunk| chunk == conflict.id.chunk));
-        let names: Vec<String> = self
-            .chunk
-            .map(|chunk| format!("chunk {chunk}"))
-            .into_iter()
-            .chain(self.path.as_ref().map(shown))
-            .collect();
+        let chunk = self.chunk.map(|chunk| format!("chunk {chunk}"));
+        let names = Vec::from_iter(chunk.into_iter().chain(self.path.as_ref().map(shown)));
         ensure!(
             !conflicts.is_empty(),
             "{} has no conflict; see `dfs conflict list`, and give only --chunk for a file that was deleted or replaced",
@@ -207,16 +200,11 @@ fn is_unresolved(conflict: &ConflictReport) -> bool {
 }
 
 fn keepers(conflict: &ConflictReport) -> String {
-    let label = |version: &ConflictVersion| {
-        let notes: Vec<&str> = [version.lost.then_some("rejected"), (!version.up).then_some("down")]
-            .into_iter()
-            .flatten()
-            .collect();
-        if notes.is_empty() {
-            version.name.clone()
-        } else {
-            format!("{} ({})", version.name, notes.join(", "))
-        }
+    let label = |ConflictVersion { name, lost, up, .. }: &ConflictVersion| match (lost, up) {
+        (false, true) => name.clone(),
+        (false, false) => format!("{name} (down)"),
+        (true, true) => format!("{name} (rejected)"),
+        (true, false) => format!("{name} (rejected, down)"),
     };
     conflict.versions.iter().map(label).collect::<Vec<_>>().join(", ")
 }
@@ -234,11 +222,8 @@ fn print(conflicts: &[ConflictReport]) {
                 ConflictState::Repaired => "repaired",
                 ConflictState::Deleted => "no longer in use",
             };
-            say!(
-                "  {ranges}{more} (chunk {}): {state}; versions on {}",
-                conflict.id.chunk,
-                keepers(conflict)
-            );
+            let (chunk, keepers) = (conflict.id.chunk, keepers(conflict));
+            say!("  {ranges}{more} (chunk {chunk}): {state}; versions on {keepers}");
         }
     }
 }
@@ -276,31 +261,25 @@ fn choose(target: &Target, selection: &Selection, source: &Source) -> anyhow::Re
     // Nothing is decided unless every chosen version is readable.
     versions.iter().try_for_each(|version| version.read(&conn, |_| Ok(())))?;
     for Version { conflict, server } in &versions {
-        let choice = if conflict.state == ConflictState::Undecided {
-            Resolution::Choose
-        } else {
-            Resolution::Override
-        };
+        let is_undecided = conflict.state == ConflictState::Undecided;
+        let choice = if is_undecided { Resolution::Choose } else { Resolution::Override };
         conn.call(&ResolveConflict { id: conflict.id, resolution: choice(server.addr.num) })?;
     }
     let progress = Progress::show("repairing the replicas");
     for id in versions.iter().map(|version| version.conflict.id) {
-        let repaired = Deadline::after(REPAIR_TIMEOUT).poll(|| {
+        let repaired = Deadline::after(REPAIR_TIMEOUT).wait_for(|| {
             let now = conn.call(&ListConflicts { ino: None, from: id })?.conflicts;
-            Ok(now.iter().all(|conflict| conflict.id != id || !is_unresolved(conflict)).then_some(()))
+            Ok(now.iter().all(|conflict| conflict.id != id || !is_unresolved(conflict)))
         })?;
-        if repaired.is_none() {
-            bail!(
-                "the choice is recorded, but chunk {} is not repaired yet; the master keeps trying: check `dfs status`",
-                id.chunk
-            );
-        }
+        ensure!(
+            repaired,
+            "the choice is recorded, but chunk {} is not repaired yet; the master keeps trying: check `dfs status`",
+            id.chunk
+        );
     }
     drop(progress);
-    say!(
-        "resolved the conflict in {}; the other versions are kept until `dfs conflict release`",
-        versions[0].conflict.path
-    );
+    let path = &versions[0].conflict.path;
+    say!("resolved the conflict in {path}; the other versions are kept until `dfs conflict release`");
     Ok(())
 }
 
@@ -321,11 +300,9 @@ fn release(target: &Target, selection: &Selection, yes: bool) -> anyhow::Result<
     let conn = target.connection(selection.path.as_deref())?;
     for ConflictReport { id, versions, .. } in &conflicts {
         conn.call(&ResolveConflict { id: *id, resolution: Resolution::Release })?;
+        let file = format!("conflicts/{}-{}.blocks", id.chunk, id.version.0);
         for version in versions.iter().filter(|version| !version.up) {
-            warn(&format!(
-                "{} is down; you can delete conflicts/{}-{}.blocks on its disk",
-                version.name, id.chunk, id.version.0
-            ));
+            warn(&format!("{} is down; you can delete {file} on its disk", version.name));
         }
     }
     say!("released {}", counted(conflicts.len() as u64, "conflict", "conflicts"));
@@ -335,11 +312,8 @@ fn release(target: &Target, selection: &Selection, yes: bool) -> anyhow::Result<
 /// Warns if a drained server still keeps versions of resolved conflicts, which a drain does not move.
 pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     let conflicts = fetch(&target.connection(None)?, None)?;
-    let count = conflicts
-        .iter()
-        .flat_map(|conflict| &conflict.versions)
-        .filter(|version| version.server == server.addr.num)
-        .count();
+    let versions = conflicts.iter().flat_map(|conflict| &conflict.versions);
+    let count = versions.filter(|version| version.server == server.addr.num).count();
     if count > 0 {
         warn(&format!(
             "it keeps its versions of {}; export those that you need first: see `dfs conflict list`",
@@ -349,17 +323,15 @@ pub(crate) fn warn_of_versions_on(target: &Target, server: &ServerReport) -> any
     Ok(())
 }
 
-/// Returns the lines of `dfs status` about the comparison of a cluster's `chunks`.
-pub(crate) fn status_lines(report: &ComparisonReport, chunks: u64) -> Vec<(&'static str, String, Tone)> {
+/// Adds the lines of `dfs status` about the comparison of a cluster's `chunks`.
+pub(crate) fn describe_comparison(report: &ComparisonReport, chunks: u64, page: &mut Pairs) {
     let &ComparisonReport { uncompared, unresolved, resolved, .. } = report;
-    let mut lines = Vec::new();
     if uncompared > 0 {
         let text = format!("{uncompared} of {chunks}; their replicas are being compared by content");
-        lines.push(("  not compared", text, Tone::Bad));
+        page.toned("  not compared", text, Tone::Bad);
     }
     if unresolved + resolved > 0 {
         let text = format!("{unresolved} unresolved, {resolved} resolved; see `dfs conflict list`");
-        lines.push(("  conflicts", text, if unresolved > 0 { Tone::Bad } else { Tone::Plain }));
+        page.toned("  conflicts", text, Tone::bad_if(unresolved > 0));
     }
-    lines
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 pub(crate) use dfs_manage::retry::status_of;
 use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
+use dfs_proto::admin::OrderReport;
 use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, PeerAddr, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
@@ -101,6 +102,11 @@ impl Target {
         self.connect(path, CONNECT_TIMEOUT)?.call(request)
     }
 
+    /// Like [`Connection::order`], on a connection of its own.
+    pub(crate) fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<Vec<String>> {
+        self.connect(None, CONNECT_TIMEOUT)?.order(request)
+    }
+
     /// Connects to the same leader for many requests.
     pub(crate) fn connection(&self, path: Option<&Path>) -> anyhow::Result<Connection> {
         self.connect(path, REPLY_TIMEOUT)
@@ -109,7 +115,7 @@ impl Target {
     fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Connection> {
         let (leader, runtime) = (self.leader(path)?, Runtime::new()?);
         let connected = leader.connect(&runtime)?;
-        Ok(Connection::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
+        Ok(Connection::new(runtime, connected, leader.route.credential.clone(), Some(leader), timeout))
     }
 
     /// Returns the cluster's inode number of a path on a mount.
@@ -129,41 +135,40 @@ impl Target {
             stat = std::fs::metadata(path).with_context(|| shown(path))?;
         }
         // An inode number from another filesystem would select an unrelated file.
-        match mount_of(stat.dev()) {
-            Some(mount) => ensure!(
-                self.master.is_some() || mount.has_masters_of(&mounts::containing(path)?),
-                "{} leads to another mount; use its path under {}",
-                shown(path),
-                shown(&mount.at)
-            ),
+        let (mount, name) = (mount_of(stat.dev()), shown(path));
+        if let Some(mount) = mount {
+            let is_ours = self.master.is_some() || mount.has_masters_of(&mounts::containing(path)?);
+            ensure!(is_ours, "{name} leads to another mount; use its path under {}", shown(&mount.at));
+        } else {
             // A dfs mount is not found if it is in another namespace or has the `subtype` option. With `--master`, accept any FUSE mount.
-            None => ensure!(
-                self.master.is_some() && mounts::is_fuse(path),
-                "{} is not on a dfs mount",
-                shown(path)
-            ),
+            ensure!(self.master.is_some() && mounts::is_fuse(path), "{name} is not on a dfs mount");
         }
         if Ino(stat.ino()).is_in_snapshot() {
             return mounts::snapshot_inode(path, &stat);
         }
-        mount_of(stat.dev()).map_or(Ok(Ino(stat.ino())), |mount| mount.cluster_inode(Ino(stat.ino())))
+        mount.map_or(Ok(Ino(stat.ino())), |mount| mount.cluster_inode(Ino(stat.ino())))
+    }
+
+    /// Returns whether a mount has the masters that `--master` names, if it names any.
+    pub(crate) fn admits(&self, mount: &mounts::Mount) -> bool {
+        self.master.as_ref().is_none_or(|master| *master == mount.master())
     }
 
     /// Returns the addresses that [`Target::call`] would try.
     pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<MasterList> {
-        Ok(self.leader(path)?.route().masters.clone())
+        Ok(self.leader(path)?.route.masters.clone())
     }
 
     /// Returns the credential for the selected masters, or if none are selected yet, this user's own. Recovery commands run
     /// without a master, and one that is found on this machine may be another cluster's.
     pub(crate) fn credential(&self) -> anyhow::Result<Credential> {
         let has_masters = self.master.is_some() || self.leaders.lock().contains_key(&None);
-        if has_masters { Ok(self.leader(None)?.route().credential.clone()) } else { self.own_credential() }
+        if has_masters { Ok(self.leader(None)?.route.credential.clone()) } else { self.own_credential() }
     }
 
     /// Connects to one master, which need not lead.
     pub(crate) fn member(&self, addr: &PeerAddr) -> anyhow::Result<Connection> {
-        let (runtime, credential) = (Runtime::new()?, self.leader(None)?.route().credential.clone());
+        let (runtime, credential) = (Runtime::new()?, self.leader(None)?.route.credential.clone());
         let (endpoint, hello) = (Endpoint::Literal(addr.clone()), credential.hello(None));
         let (conn, welcome) = runtime.block_on(Conn::dial(&endpoint, &hello, CONNECT_TIMEOUT))?;
         Ok(Connection::new(runtime, (Link::Direct(conn), welcome), credential, None, CONNECT_TIMEOUT))
@@ -171,7 +176,7 @@ impl Target {
 
     /// Asks each master for its own view.
     pub(crate) fn survey(&self, until: Until) -> anyhow::Result<Survey> {
-        Survey::run(self.leader(None)?.route(), until)
+        Survey::run(&self.leader(None)?.route, until)
     }
 
     fn leader(&self, path: Option<&Path>) -> anyhow::Result<Leader> {
@@ -209,12 +214,12 @@ impl Target {
     }
 }
 
-/// Connects to a chunk server, which must be of `cluster` if that is known. Also returns its cluster.
+/// Connects to a chunk server, which must be of `cluster` if that is known.
 pub(crate) fn chunk_server(
     addr: &str,
     cluster: Option<ClusterId>,
     keyring: &Keyring,
-) -> anyhow::Result<(Connection, ClusterId)> {
+) -> anyhow::Result<Connection> {
     let (runtime, parsed) = (Runtime::new()?, Endpoint::parse(addr, port::CHUNK_SERVER)?);
     let credential = Credential { keyring: keyring.clone(), ..Credential::default() };
     let hello = credential.hello(cluster).with_target(dfs_proto::conn::Target::ChunkServer);
@@ -223,8 +228,15 @@ pub(crate) fn chunk_server(
             let text = format!("cannot connect to chunk server {addr}: {error}");
             if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
         })?;
-    let cluster = welcome.cluster;
-    Ok((Connection::new(runtime, (Link::Direct(conn), welcome), credential, None, REPLY_TIMEOUT), cluster))
+    Ok(Connection::new(runtime, (Link::Direct(conn), welcome), credential, None, REPLY_TIMEOUT))
+}
+
+/// Calls `query` for all peers at once, each on a thread of its own.
+pub(crate) fn in_parallel<P: Sync, T: Send>(peers: &[P], query: impl Fn(&P) -> T + Sync) -> Vec<T> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = peers.iter().map(|peer| scope.spawn(|| query(peer))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a query does not panic")).collect()
+    })
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.

@@ -11,7 +11,7 @@ use dfs_proto::words::path_in_words;
 
 use crate::clock::Deadline;
 use crate::connect::{Connection, status_of};
-use crate::output::{counted, from_root, print_json, say};
+use crate::output::{counted, from_root, json_or, say};
 
 /// How long a copy waits while the master defers it, for example behind other copies.
 const QUEUE_MAX: Duration = Duration::from_secs(600);
@@ -53,16 +53,9 @@ pub(crate) fn run(
 /// Prints the result, and fails if entries were skipped.
 pub(crate) fn report(total: &CopyProgress, json: bool, summary: &str) -> anyhow::Result<()> {
     let CopyProgress { created, removed, skipped, first_skipped, .. } = total;
-    if json {
-        print_json(&serde_json::json!({
-            "created": created,
-            "removed": removed,
-            "skipped": skipped,
-            "first_skipped": first_skipped.as_ref().map(|path| path_in_words(path)),
-        }))?;
-    } else {
-        say!("{summary}");
-    }
+    let first = first_skipped.as_ref().map(|path| path_in_words(path));
+    let value = serde_json::json!({ "created": created, "removed": removed, "skipped": skipped, "first_skipped": first });
+    json_or(json, &value, || say!("{summary}"))?;
     if *skipped > 0 {
         let first = first_skipped.as_ref().map(|path| format!(" (first: {})", from_root(path)));
         let (skipped, first) = (counted(*skipped, "entry", "entries"), first.unwrap_or_default());

@@ -8,7 +8,7 @@ use dfs_proto::words::printable;
 
 use crate::connect::{Connection, Target};
 use crate::output::{Table, Tone, date, print_json, say};
-use crate::secure::{admin_connection, order};
+use crate::secure::admin_connection;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -41,11 +41,8 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Revoke { which } => {
             let CredentialReport { id, role, name, revoked, .. } = find(&credentials, which)?;
             let label = format!("{role} credential {id} ({name})");
-            let mut notes = Vec::new();
-            if !revoked {
-                notes = order(&conn, &Revoke::Credential(*id))
-                    .with_context(|| format!("cannot revoke {label}"))?;
-            }
+            let notes = if *revoked { Ok(Vec::new()) } else { conn.order(&Revoke::Credential(*id)) };
+            let notes = notes.with_context(|| format!("cannot revoke {label}"))?;
             if target.json {
                 return print_json(&serde_json::json!({ "revoked": id, "notes": notes }));
             }
@@ -58,37 +55,30 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 
 /// Returns all credentials, by role and name.
 pub(crate) fn fetch(conn: &Connection) -> anyhow::Result<Vec<CredentialReport>> {
-    let (mut credentials, mut from) = (Vec::new(), None);
-    loop {
+    let (mut credentials, mut next) = (Vec::new(), Some(None));
+    while let Some(from) = next {
         let part = conn.call(&ListCredentials { from })?;
         credentials.extend(part.credentials);
-        from = part.next;
-        if from.is_none() {
-            credentials.sort_by_cached_key(|one| (one.role, one.name.clone(), one.created_unix_s));
-            return Ok(credentials);
-        }
+        next = part.next.map(Some);
     }
+    credentials.sort_by_cached_key(|one| (one.role, one.name.clone(), one.created_unix_s));
+    Ok(credentials)
 }
 
 fn show(credentials: &[CredentialReport]) {
-    let mut table = Table::new(&["ID", "ROLE", "NAME", "EXPORT", "CREATED", "KEY SINCE", "STATE"]);
-    for credential in credentials {
-        let cells = [
-            credential.id.to_string(),
-            credential.role.to_string(),
-            credential.name.clone(),
-            export(credential.export.as_ref()),
-            date(credential.created_unix_s),
-            date(credential.renewed_unix_s),
-        ];
-        let state = match credential.connections {
-            _ if credential.revoked => ("revoked".to_owned(), Tone::Bad),
+    Table::of(credentials)
+        .plain("ID", |it| it.id)
+        .plain("ROLE", |it| it.role)
+        .plain("NAME", |it| &it.name)
+        .plain("EXPORT", |it| export(it.export.as_ref()))
+        .plain("CREATED", |it| date(it.created_unix_s))
+        .plain("KEY SINCE", |it| date(it.renewed_unix_s))
+        .toned("STATE", |it| match it.connections {
+            _ if it.revoked => ("revoked".to_owned(), Tone::Bad),
             0 => ("valid".to_owned(), Tone::Plain),
             count => (format!("valid, {count} connected"), Tone::Good),
-        };
-        table.row(cells.into_iter().map(|cell| (cell, Tone::Plain)).chain([state]).collect());
-    }
-    table.print();
+        })
+        .print();
 }
 
 /// Describes the limits of a client's credential or token.

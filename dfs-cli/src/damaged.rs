@@ -16,10 +16,7 @@ use dfs_proto::words::path_in_words;
 
 use self::holder::{Holder, holders};
 use crate::connect::{Connection, Target};
-use crate::output::{Tone, bytes, colour, ended, from_root, paint, print_json, say, span};
-
-const FOUND: u8 = 1;
-const FAILED: u8 = 2;
+use crate::output::{Tone, bytes, colour, from_root, paint, print_json, say, span};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -38,13 +35,8 @@ pub(crate) struct Loss {
     pub(crate) ranges: Vec<(u64, u64)>,
 }
 
-pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
-    let code = |any| if any { ExitCode::from(FOUND) } else { ExitCode::SUCCESS };
-    ended(list(target, args).map(code), ExitCode::from(FAILED))
-}
-
-/// Prints the damage, and returns whether there is any.
-fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
+/// Prints the damage. The exit code is 1 if there is any.
+pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let ino = args.path.as_deref().map(|path| target.inode_of(path)).transpose()?;
     let conn = target.connection(args.path.as_deref())?;
     let (losses, crash_losses) = all_damage(&conn, ino)?;
@@ -79,7 +71,8 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
             say!("{}", if args.acknowledge { crash_losses::ACKNOWLEDGED } else { crash_losses::ADVICE });
         }
     }
-    Ok(!losses.is_empty() || !(crash_losses.is_empty() || args.acknowledge))
+    let is_clean = losses.is_empty() && (crash_losses.is_empty() || args.acknowledge);
+    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Returns the chunks without a good replica, of one file or of all, sorted by inode and offset.
@@ -174,19 +167,15 @@ fn print_file(path: &str, losses: &[Loss], crash_losses: &[CrashLoss]) {
 
 /// Formats the byte ranges, the chunk and the faults of its replicas.
 pub(crate) fn describe(loss: &Loss) -> String {
+    let (ranges, DamagedChunk { chunk, replicas, .. }) = (format_ranges(&loss.ranges), &loss.chunk);
     if loss.chunk.conflict {
-        let names: Vec<&str> = loss.chunk.replicas.iter().map(|replica| replica.name.as_str()).collect();
-        return format!(
-            "{} (chunk {}): the replicas on {} differ",
-            format_ranges(&loss.ranges),
-            loss.chunk.chunk,
-            names.join(", ")
-        );
+        let names: Vec<&str> = replicas.iter().map(|replica| replica.name.as_str()).collect();
+        return format!("{ranges} (chunk {chunk}): the replicas on {} differ", names.join(", "));
     }
-    let piece = if loss.chunk.lost_runs.is_some() { "fragment" } else { "replica" };
-    let why: Vec<String> = loss.chunk.replicas.iter().map(|replica| fault(replica, piece)).collect();
-    let kind = if loss.chunk.lost_runs.is_some() { "coded chunk" } else { "chunk" };
-    format!("{} ({kind} {}): {}", format_ranges(&loss.ranges), loss.chunk.chunk, why.join("; "))
+    let is_coded = loss.chunk.lost_runs.is_some();
+    let (kind, piece) = if is_coded { ("coded chunk", "fragment") } else { ("chunk", "replica") };
+    let why: Vec<String> = replicas.iter().map(|replica| fault(replica, piece)).collect();
+    format!("{ranges} ({kind} {chunk}): {}", why.join("; "))
 }
 
 /// Formats byte ranges with inclusive ends.
@@ -199,22 +188,16 @@ pub(crate) fn format_ranges(ranges: &[(u64, u64)]) -> String {
     format!("bytes {} ({})", ranges.iter().map(one).collect::<Vec<_>>().join(", "), bytes(total))
 }
 
-fn fault(replica: &DamagedReplica, piece: &str) -> String {
-    let DamagedReplica { server, name, why } = replica;
-    match why {
-        ReplicaFault::Away { silent_ms: Some(ms) } => {
-            format!("{name} ({server}) has been down for {}", span(*ms))
-        }
-        ReplicaFault::Away { silent_ms: None } => {
-            format!("{name} ({server}) has not connected since the master started")
-        }
-        ReplicaFault::Missing => format!("{name} ({server}) is missing the {piece}"),
-        ReplicaFault::Failed => format!("{name} ({server}) reported a disk error"),
-        ReplicaFault::Corrupt { blocks } if blocks.is_empty() => {
-            format!("{name} ({server}) has corrupt blocks")
-        }
-        ReplicaFault::Corrupt { blocks } => format!("{name} ({server}) has {} corrupt blocks", blocks.len()),
-    }
+fn fault(DamagedReplica { server, name, why }: &DamagedReplica, piece: &str) -> String {
+    let fault = match why {
+        ReplicaFault::Away { silent_ms: Some(ms) } => &format!("has been down for {}", span(*ms)),
+        ReplicaFault::Away { silent_ms: None } => "has not connected since the master started",
+        ReplicaFault::Missing => &format!("is missing the {piece}"),
+        ReplicaFault::Failed => "reported a disk error",
+        ReplicaFault::Corrupt { blocks } if blocks.is_empty() => "has corrupt blocks",
+        ReplicaFault::Corrupt { blocks } => &format!("has {} corrupt blocks", blocks.len()),
+    };
+    format!("{name} ({server}) {fault}")
 }
 
 fn to_json(ino: Ino, holder: &Holder, losses: &[Loss], crash_losses: &[CrashLoss]) -> serde_json::Value {
@@ -224,6 +207,7 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss], crash_losses: &[CrashLoss
         Holder::Trash(path) => (None, Some(path_in_words(path))),
         Holder::Deleted | Holder::Unknown => (None, None),
     };
+    let range = |(from, to): &(u64, u64)| serde_json::json!({ "from": from, "to": to });
     let loss = |loss: &Loss| {
         serde_json::json!({
             "chunk": loss.chunk.chunk,
@@ -231,10 +215,7 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss], crash_losses: &[CrashLoss
             "written": loss.chunk.written,
             "coded": loss.chunk.lost_runs.is_some(),
             "conflict": loss.chunk.conflict,
-            "ranges": loss.ranges.iter().map(|(from, to)| serde_json::json!({
-                "from": from,
-                "to": to,
-            })).collect::<Vec<_>>(),
+            "ranges": loss.ranges.iter().map(range).collect::<Vec<_>>(),
             "replicas": loss.chunk.replicas,
         })
     };

@@ -11,13 +11,14 @@ mod status;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use dfs_daemon::master_options;
 use dfs_proto::admin::{ServerList, ServerReport, ShowGoal};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkSize;
+use rustix::process::Signal;
 
 use crate::clock::Deadline;
 use crate::connect::Target;
@@ -65,22 +66,13 @@ pub(crate) enum Command {
     /// Start a stopped process and wait until it is ready
     Start(ProcessArgs),
     /// Print the master's address, or the comma-separated addresses of a group
-    Addr {
-        #[command(flatten)]
-        dir: Dir,
-    },
+    Addr(Dir),
     /// Print shell exports with the gateway's addresses, access key and password: eval "$(dfs dev env --dir DIR)"
-    Env {
-        #[command(flatten)]
-        dir: Dir,
-    },
+    Env(Dir),
     /// Print the address of a process's admin port
     Admin(ProcessArgs),
     /// List the processes and their state. With --json, also where each looks for its credential
-    Status {
-        #[command(flatten)]
-        dir: Dir,
-    },
+    Status(Dir),
     /// Print a process's log
     Logs(ProcessArgs),
 }
@@ -162,20 +154,16 @@ pub(crate) fn run(command: &Command, json: bool) -> anyhow::Result<()> {
         Command::Demo { dir, cold } => demo::run(&Cluster::load(&dir.dir)?, &dir.dir, *cold),
         Command::Kill(process) => process.interrupt(Cluster::kill),
         Command::Stop(process) => process.interrupt(Cluster::stop),
-        Command::Pause(process) => process.interrupt(Cluster::pause),
-        Command::Resume(process) => process.revive(Cluster::resume),
+        Command::Pause(process) => process.interrupt(|cluster, it| cluster.signal(it, Signal::STOP)),
+        Command::Resume(process) => process.revive(|cluster, it| cluster.signal(it, Signal::CONT)),
         Command::Start(process) => process.revive(Cluster::start),
-        Command::Addr { dir } => {
-            println!("{}", Cluster::load(&dir.dir)?.master_addr()?);
-            Ok(())
-        }
-        Command::Env { dir } => env::run(&Cluster::load(&dir.dir)?, json),
+        Command::Addr(dir) => Cluster::load(&dir.dir)?.master_addr().map(|addr| println!("{addr}")),
+        Command::Env(dir) => env::run(&Cluster::load(&dir.dir)?, json),
         Command::Admin(process) => {
             let (cluster, member) = process.select()?;
-            println!("{}", cluster.admin_addr(member)?);
-            Ok(())
+            cluster.admin_addr(member).map(|addr| println!("{addr}"))
         }
-        Command::Status { dir } => status::run(&Cluster::load(&dir.dir)?, json),
+        Command::Status(dir) => status::run(&Cluster::load(&dir.dir)?, json),
         Command::Logs(process) => {
             let (cluster, member) = process.select()?;
             let file = cluster.daemon(member).log_file;
@@ -208,7 +196,7 @@ impl ProcessArgs {
     /// Starts or resumes the process.
     fn revive(&self, action: Action) -> anyhow::Result<()> {
         let cluster = Cluster::load(&self.dir.dir)?;
-        anyhow::ensure!(
+        ensure!(
             self.member != Selector::Leader || cluster.members().contains(&Member::Master),
             "a stopped or paused master does not lead; use its name, which `dfs dev status` shows"
         );
@@ -219,10 +207,10 @@ impl ProcessArgs {
 fn up(args: &UpArgs) -> anyhow::Result<()> {
     let before = Cluster::stored_spec(&args.dir.dir)?;
     match before.as_ref().map(|old| old.secure || admin_credential(&args.dir.dir).is_some()) {
-        Some(false) if args.secure => anyhow::bail!(
+        Some(false) if args.secure => bail!(
             "--secure: this cluster was created open; start it without the flag and convert it with `dfs secure begin`"
         ),
-        Some(true) if args.open => anyhow::bail!(
+        Some(true) if args.open => bail!(
             "--open: this cluster is secure and cannot be opened; start it without the flag, or use another --dir"
         ),
         Some(_) | None => {}
@@ -236,7 +224,7 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
     let master = cluster.master_addr()?;
     wait_for_targets(&cluster.target()?)?;
     println!("master  {master}");
-    if let Some(at) = cluster.mount() {
+    if let Some(at) = &cluster.spec.mount {
         println!("mount   {}", shown(at));
     }
     match cluster.admin_credential() {
@@ -247,7 +235,7 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
         None => println!("status  http://{}/", cluster.admin_addr(cluster.leader()?)?),
     }
     println!("logs    {}", shown(args.dir.dir.join("log")));
-    if cluster.has_gateway() { env::summarise(&cluster, &args.dir.dir) } else { Ok(()) }
+    if cluster.spec.gateway { env::summarise(&cluster, &args.dir.dir) } else { Ok(()) }
 }
 
 /// Waits until every eligible server is a placement target. Until then, a new file would start below its goal, and a
@@ -259,10 +247,10 @@ fn wait_for_targets(target: &Target) -> anyhow::Result<()> {
         writable && !server.draining && server.maintenance_ms.is_none()
     };
     let conn = target.connection(None)?;
-    Deadline::after(TARGETS_TIMEOUT).poll(|| {
+    Deadline::after(TARGETS_TIMEOUT).wait_for(|| {
         let wanted = conn.call(&ServerList {})?.servers.iter().filter(is_eligible).count();
         let targets = conn.call(&ShowGoal { ino: Ino::ROOT })?.servers;
-        Ok(usize::try_from(targets).is_ok_and(|targets| targets >= wanted).then_some(()))
+        Ok(usize::try_from(targets).is_ok_and(|targets| targets >= wanted))
     })?;
     Ok(())
 }
@@ -278,45 +266,31 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         disks: args.disks.unwrap_or_else(one),
         replicas: args.replicas.unwrap_or(REPLICAS),
         chunk_size: args.chunk_size,
-        classes: Vec::new(),
-        mount: None,
-        base_port: None,
-        mount_options: None,
         secure: !args.open,
-        gateway: false,
-        tcp: false,
-        master_options: Vec::new(),
-        cs_options: Vec::new(),
+        ..Spec::default()
     });
     let created = "cannot be changed; this cluster was created with";
-    if let Some(other) = args.replicas.filter(|replicas| *replicas != old.replicas) {
-        anyhow::bail!("--replicas {other}: {created} {}", old.replicas);
-    }
-    let chunk_size = old.chunk_size.unwrap_or(ChunkSize::DEFAULT.bytes());
-    if let Some(other) = args.chunk_size.filter(|size| *size != chunk_size) {
-        anyhow::bail!("--chunk-size {other}: {created} {chunk_size}");
-    }
-    if let Some(fewer) = args.masters.filter(|masters| *masters < old.masters) {
-        anyhow::bail!("--masters {fewer}: cannot be reduced from {}; use `dfs master remove`", old.masters);
-    }
-    if let Some(fewer) = args.servers.filter(|servers| *servers < old.servers) {
-        anyhow::bail!(
-            "--servers {fewer}: cannot be reduced; this cluster stores data on {} servers",
-            old.servers
-        );
-    }
-    if let Some(fewer) = args.disks.filter(|disks| *disks < old.disks) {
-        anyhow::bail!(
-            "--disks {fewer}: cannot be reduced; this cluster stores data on {} disks per server",
-            old.disks
-        );
-    }
+    let replicas = args.replicas.unwrap_or(old.replicas);
+    ensure!(replicas == old.replicas, "--replicas {replicas}: {created} {}", old.replicas);
+    let old_size = old.chunk_size.unwrap_or(ChunkSize::DEFAULT.bytes());
+    let size = args.chunk_size.unwrap_or(old_size);
+    ensure!(size == old_size, "--chunk-size {size}: {created} {old_size}");
+    let masters = args.masters.unwrap_or(old.masters);
+    ensure!(
+        masters >= old.masters,
+        "--masters {masters}: cannot be reduced from {}; use `dfs master remove`",
+        old.masters
+    );
+    let (servers, disks) = (args.servers.unwrap_or(old.servers), args.disks.unwrap_or(old.disks));
+    let in_use = "cannot be reduced; this cluster stores data on";
+    ensure!(servers >= old.servers, "--servers {servers}: {in_use} {} servers", old.servers);
+    ensure!(disks >= old.disks, "--disks {disks}: {in_use} {} disks per server", old.disks);
     let or_old = |new: Vec<String>, old| if new.is_empty() { old } else { new };
     Ok(Spec {
         classes: or_old(args.classes.clone(), old.classes),
-        masters: args.masters.unwrap_or(old.masters),
-        servers: args.servers.unwrap_or(old.servers),
-        disks: args.disks.unwrap_or(old.disks),
+        masters,
+        servers,
+        disks,
         mount: mount.or(old.mount),
         base_port: args.base_port.or(old.base_port),
         mount_options: args.mount_options.clone().or(old.mount_options),
@@ -324,9 +298,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         tcp: args.tcp || old.tcp,
         master_options: or_old(master_options, old.master_options),
         cs_options: or_old(cs_options, old.cs_options),
-        replicas: old.replicas,
-        chunk_size: old.chunk_size,
-        secure: old.secure,
+        ..old
     })
 }
 
@@ -340,9 +312,9 @@ fn split_options(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<String>)>
             ("cs", _) => for_master = Some(false),
             (_, Some(true)) => master.push(word.clone()),
             (_, Some(false)) => cs.push(word.clone()),
-            (_, None) => anyhow::bail!(
-                "{word:?} after `--` needs a daemon name: use `-- master {word}` or `-- cs {word}`"
-            ),
+            (_, None) => {
+                bail!("{word:?} after `--` needs a daemon name: use `-- master {word}` or `-- cs {word}`")
+            }
         }
     }
     Ok((master, cs))

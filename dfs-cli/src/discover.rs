@@ -23,9 +23,8 @@ pub(crate) fn masters() -> anyhow::Result<BTreeSet<String>> {
         found.extend(running("dfs-master").filter_map(|master| Some(dialable(master.listen()?).to_string())));
     }
     if found.is_empty() {
-        found.extend(
-            running("dfs-chunkserver").filter_map(|server| server.option("master")?.into_string().ok()),
-        );
+        let servers = running("dfs-chunkserver");
+        found.extend(servers.filter_map(|server| server.option("master")?.into_string().ok()));
     }
     // The master's process is invisible with `hidepid`, or from another container.
     if found.is_empty() && listeners(port::MASTER).next().is_some() {

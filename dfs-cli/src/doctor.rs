@@ -22,10 +22,8 @@ use dfs_proto::words::printable;
 use serde::Serialize;
 
 use crate::connect::Target;
-use crate::output::{Tone, colour, ended, paint, print_json, say};
+use crate::output::{Tone, colour, json_or, paint, say};
 
-/// The exit code if a check found an error.
-const FOUND: u8 = 1;
 /// The advice for a check that was skipped because authentication failed.
 const NEEDS_CREDENTIAL: &str = "run `dfs doctor` on a master, or with an admin or monitor credential";
 
@@ -56,25 +54,32 @@ struct Finding {
     todo: String,
 }
 
+/// The result of one check, without its subject: the level, what was found, and the remedy.
+struct Verdict(Level, String, String);
+
+fn good(found: impl Into<String>) -> Verdict {
+    Verdict(Level::Good, found.into(), String::new())
+}
+
+fn advice(found: impl Into<String>, todo: impl Into<String>) -> Verdict {
+    Verdict(Level::Advice, found.into(), todo.into())
+}
+
+fn wrong(found: impl Into<String>, todo: impl Into<String>) -> Verdict {
+    Verdict(Level::Wrong, found.into(), todo.into())
+}
+
 /// The results of the checks so far.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    fn good(&mut self, what: &str, found: impl Into<String>) {
-        self.push(Level::Good, what, found.into(), "");
+    fn add(&mut self, what: impl Into<String>, Verdict(level, found, todo): Verdict) {
+        self.0.push(Finding { level, what: what.into(), found, todo });
     }
 
-    fn advice(&mut self, what: &str, found: impl Into<String>, todo: &str) {
-        self.push(Level::Advice, what, found.into(), todo);
-    }
-
-    fn wrong(&mut self, what: &str, found: impl Into<String>, todo: &str) {
-        self.push(Level::Wrong, what, found.into(), todo);
-    }
-
-    fn push(&mut self, level: Level, what: &str, found: String, todo: &str) {
-        self.0.push(Finding { level, what: what.to_owned(), found, todo: todo.to_owned() });
+    fn has_error(&self) -> bool {
+        self.0.iter().any(|finding| finding.level == Level::Wrong)
     }
 }
 
@@ -93,19 +98,15 @@ pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
     findings
 }
 
-pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
+pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let progress = Progress::show("checking this machine and the cluster");
     let findings = findings(target, &args.etc);
     drop(progress);
-    let wrong = findings.0.iter().any(|finding| finding.level == Level::Wrong);
-    let code = if wrong { ExitCode::from(FOUND) } else { ExitCode::SUCCESS };
-    ended(show(target, &findings.0).map(|()| code), ExitCode::FAILURE)
+    json_or(target.json, &findings, || show(&findings.0))?;
+    Ok(if findings.has_error() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn show(target: &Target, findings: &[Finding]) -> anyhow::Result<()> {
-    if target.json {
-        return print_json(findings);
-    }
+fn show(findings: &[Finding]) {
     let colour = colour();
     for Finding { level, what, found, todo } in findings {
         let (word, tone) = match level {
@@ -118,5 +119,4 @@ fn show(target: &Target, findings: &[Finding]) -> anyhow::Result<()> {
             say!("         {todo}");
         }
     }
-    Ok(())
 }

@@ -14,13 +14,11 @@ use dfs_proto::ids::Ino;
 use dfs_proto::protect::{ShowUsage, USAGE_XATTR, Usage, UsageReport};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
-use dfs_proto::values::{self, BadValue};
-use dfs_proto::words::in_words;
 
 use crate::clock;
 use crate::connect::{Connection, Target, status_of};
 use crate::location::{Location, Resolver};
-use crate::output::{Table, bytes, counted, print_json, shown, warn};
+use crate::output::{Table, bytes, complain, counted, print_json, shown};
 use crate::snapshot::space;
 
 #[derive(Debug, clap::Args)]
@@ -35,12 +33,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N")]
     top: Option<usize>,
     /// Also show the data that has not changed for this long (by ctime), such as 180d, and sort by it. This walks the tree
-    #[arg(long, value_name = "DURATION", value_parser = age)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::age)]
     older: Option<Duration>,
-}
-
-fn age(text: &str) -> Result<Duration, BadValue> {
-    values::duration(text, None)
 }
 
 struct Row {
@@ -73,9 +67,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     if !report.rows.is_empty() {
         report.print(target.json)?;
     }
-    for error in &report.errors {
-        warn(&format!("dfs: {}", in_words(error.as_ref())));
-    }
+    report.errors.iter().for_each(complain);
     Ok(if report.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -158,10 +150,9 @@ impl Report {
                 report => report?.unchanged.context("the master's reply lacks the usage by age")?,
             };
             sum.add_live(page.usage);
-            page.linked
-                .iter()
-                .filter(|(ino, _)| linked.insert(*ino))
-                .for_each(|(_, usage)| sum.add_live(*usage));
+            for (_, usage) in page.linked.iter().filter(|(ino, _)| linked.insert(*ino)) {
+                sum.add_live(*usage);
+            }
             unreadable += page.unreadable;
             pending.extend(page.rest.into_iter().map(|(dir, cookie)| (dir, Some(cookie))));
         }
@@ -171,9 +162,8 @@ impl Report {
 
     fn print(&self, json: bool) -> anyhow::Result<()> {
         if json {
-            return print_json(
-                &serde_json::json!({ "paths": Vec::from_iter(self.rows.iter().map(Row::json)) }),
-            );
+            let paths = Vec::from_iter(self.rows.iter().map(Row::json));
+            return print_json(&serde_json::json!({ "paths": paths }));
         }
         let mut table = match self.changed_before {
             Some(_) => Table::new(&["UNCHANGED", "UNCHANGED INODES", "USED", "INODES", "PATH"]),

@@ -3,7 +3,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use dfs_proto::admin::{ClusterEvent, EVENT_KINDS, EVENTS_MAX, EventList, Events, Severity};
-use dfs_proto::values;
 use dfs_proto::words::printable;
 
 use crate::connect::Target;
@@ -18,7 +17,7 @@ pub(crate) struct Args {
     #[arg(short, long, value_name = "N")]
     number: Option<usize>,
     /// Show only events newer than this, such as 90s or 1h30m
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| values::duration(text, None))]
+    #[arg(long, value_name = "TIME", value_parser = crate::values::age)]
     since: Option<Duration>,
     /// Show only events whose kind starts with this, such as server, repair or command
     #[arg(long, value_name = "PREFIX")]
@@ -47,8 +46,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let count = args.number.unwrap_or(if args.since.is_some() { usize::MAX } else { DEFAULT_COUNT });
     events.drain(..events.len().saturating_sub(count));
     if target.json && !args.follow {
-        print_json(&EventList { events })?;
-        return Ok(());
+        return print_json(&EventList { events });
     }
     events.iter().try_for_each(|event| print(target, event))?;
     if args.follow { follow(target, all, is_wanted) } else { Ok(()) }

@@ -1,6 +1,6 @@
 //! `dfs file show`: shows a file's chunks and their replicas.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use dfs_proto::admin::{ChunkReport, FileInfo, FileReport, ReplicaReport, StripeReport};
@@ -8,7 +8,7 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::connect::Target;
 use crate::goal;
-use crate::output::{Table, Tone, bytes, from_root, pairs, print_json};
+use crate::output::{Pairs, Table, Tone, bytes, from_root, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -20,13 +20,7 @@ pub(crate) enum Command {
     },
 }
 
-pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
-    match command {
-        Command::Show { path } => info(target, path),
-    }
-}
-
-fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
+pub(crate) fn run(target: &Target, Command::Show { path }: &Command) -> anyhow::Result<()> {
     let ino = target.inode_of(path)?;
     let mut report = target.call(&FileInfo { ino, from: ChunkIndex(0) }, Some(path))?;
     while let Some(from) = report.more {
@@ -37,46 +31,39 @@ fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
     if target.json {
         return print_json(&json(&report));
     }
-    let attr = &report.attr;
-    let mut lines = vec![
-        ("path", from_root(&report.path), Tone::Plain),
-        ("inode", attr.ino.to_string(), Tone::Plain),
-        ("size", format!("{} ({})", attr.size, bytes(attr.size)), Tone::Plain),
-        ("replicas", format!("goal {}", report.goal), Tone::Plain),
-        ("chunks", report.chunks.len().to_string(), Tone::Plain),
-    ];
-    lines.splice(4..4, goal::describe(&report.settings));
-    pairs(&lines);
+    let (attr, mut page) = (&report.attr, Pairs::default());
+    page.plain("path", from_root(&report.path));
+    page.plain("inode", attr.ino);
+    page.plain("size", format!("{} ({})", attr.size, bytes(attr.size)));
+    page.plain("replicas", format!("goal {}", report.goal));
+    goal::describe(&report.settings, &mut page);
+    page.plain("chunks", report.chunks.len());
+    page.print();
     if report.chunks.is_empty() {
         return Ok(());
     }
     let is_coded = report.chunks.iter().any(|chunk| chunk.stripe.is_some());
     let holders = if is_coded { "REPLICAS (PRIMARY FIRST) OR FRAGMENTS" } else { "REPLICAS (PRIMARY FIRST)" };
-    let mut table = Table::new(&["INDEX", "CHUNK", "VERSION", "CONFIG", "STATE", holders]);
-    for chunk in &report.chunks {
-        let state = state_of(chunk, report.goal);
-        let shared =
-            if chunk.places > 1 { format!(", shared ({} references)", chunk.places) } else { String::new() };
-        table.row(vec![
-            (chunk.index.0.to_string(), Tone::Plain),
-            (chunk.chunk.to_string(), Tone::Plain),
-            (chunk.version.to_string(), Tone::Plain),
-            (chunk.config.to_string(), Tone::Plain),
-            (format!("{}{shared}", state.0), state.1),
-            (holder_list(chunk), Tone::Plain),
-        ]);
-    }
-    table.print();
+    Table::of(&report.chunks)
+        .plain("INDEX", |chunk| chunk.index.0)
+        .plain("CHUNK", |chunk| chunk.chunk)
+        .plain("VERSION", |chunk| chunk.version)
+        .plain("CONFIG", |chunk| chunk.config)
+        .toned("STATE", |chunk| match (state_of(chunk, report.goal), chunk.places) {
+            ((state, tone), places @ 2..) => (format!("{state}, shared ({places} references)"), tone),
+            (state, _) => state,
+        })
+        .plain(holders, holder_list)
+        .print();
     Ok(())
 }
 
 fn state_of(chunk: &ChunkReport, goal: u8) -> (String, Tone) {
     let up = chunk.members.iter().filter(|m| m.up && !m.damaged).count();
     if let Some(StripeReport { code, redundancy, fragments }) = &chunk.stripe {
+        let are_all_up = fragments.iter().flatten().all(|it| it.holder.up);
         return match *redundancy {
-            Some(failures)
-                if failures >= code.parity && fragments.iter().flatten().all(|it| it.holder.up) =>
-            {
+            Some(failures) if failures >= code.parity && are_all_up => {
                 (format!("ok, coded {code}"), Tone::Good)
             }
             None if up == 0 => (format!("unavailable, coded {code}"), Tone::Bad),

@@ -10,18 +10,17 @@ use anyhow::Context;
 use dfs_proto::words::printable;
 
 use crate::connect::Target;
-use crate::output::{ended, warn};
+use crate::output::warn;
+use crate::programs::option;
 use crate::recover::Args;
 use crate::{offline, online};
 
-pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
-    ended(restore(target, args), ExitCode::FAILURE)
-}
-
-fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     args.to.iter().try_for_each(|dir| args.encryption.check(dir))?;
-    let writer = crate::programs::find("dfs-master")?;
-    let master = master(target, args, Command::new(writer));
+    let mut master = Command::new(crate::programs::find("dfs-master")?);
+    master.arg("restore").args(option("--data", args.to.as_ref()));
+    master.args(option("--generation", args.generation.map(|number| number.to_string())));
+    master.args(option("--ca", args.ca.as_ref())).args(target.json.then_some("--json"));
     if args.servers.is_empty() {
         name_chosen_mirrors(&args.disks);
         return offline::pipe(&args.disks, &["--copies"], master);
@@ -40,21 +39,4 @@ fn name_chosen_mirrors(disks: &[PathBuf]) {
     if !addresses.is_empty() {
         warn(&format!("note: the log mirrors were last on {}; include these servers", printable(&addresses)));
     }
-}
-
-fn master(target: &Target, args: &Args, mut master: Command) -> Command {
-    master.arg("restore");
-    if let Some(dir) = &args.to {
-        master.arg("--data").arg(dir);
-    }
-    if let Some(generation) = args.generation {
-        master.arg("--generation").arg(generation.to_string());
-    }
-    if let Some(ca) = &args.ca {
-        master.arg("--ca").arg(ca);
-    }
-    if target.json {
-        master.arg("--json");
-    }
-    master
 }

@@ -15,7 +15,7 @@ use dfs_proto::words::printable;
 
 use crate::connect::{Connection, Target};
 use crate::offline::run_master;
-use crate::output::{Tone, colour, ended, paint, print_json, warn};
+use crate::output::{Tone, colour, json_or, paint, warn};
 
 /// No finding, and the check was complete.
 const CLEAN: u8 = 0;
@@ -73,36 +73,17 @@ impl From<Finding> for Found {
     }
 }
 
-pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
-    let checked = match &args.master_dir {
-        Some(dir) => offline(target, dir),
-        None => online(target, args.verbose),
-    };
-    ended(checked, ExitCode::from(UNCHECKED))
-}
-
-/// Has `dfs-master` check a stopped master's log.
-fn offline(target: &Target, dir: &std::path::Path) -> anyhow::Result<ExitCode> {
-    run_master(
-        target,
-        Progress::show("reading the log"),
-        |_| {},
-        |master| {
+pub(crate) fn run(target: &Target, Args { verbose, master_dir }: &Args) -> anyhow::Result<ExitCode> {
+    if let Some(dir) = master_dir {
+        return run_master(target, "reading the log", |master| {
             master.arg("check").arg("--data").arg(dir);
-        },
-    )
-}
-
-fn online(target: &Target, verbose: bool) -> anyhow::Result<ExitCode> {
+        });
+    }
     let conn = target.connection(None)?;
     let mut report = Report::default();
-    state(&conn, verbose, &mut report)?;
-    servers(&conn, verbose, &mut report)?;
-    if target.json {
-        print_json(&report)?;
-    } else {
-        show(&report);
-    }
+    state(&conn, *verbose, &mut report)?;
+    servers(&conn, *verbose, &mut report)?;
+    json_or(target.json, &report, || show(&report))?;
     Ok(ExitCode::from(match report {
         Report { found, more, .. } if !found.is_empty() || more > 0 => FOUND,
         Report { unchecked, .. } if !unchecked.is_empty() => UNCHECKED,
@@ -221,12 +202,8 @@ fn show(report: &Report) {
         let is_below = *kind == FindingKind::BelowGoal.name();
         below += usize::from(is_below);
         if !is_below || below <= BELOW_GOAL_SHOWN {
-            println!(
-                "{}: {}: {}: {advice}",
-                paint(kind, Tone::Bad, colour),
-                printable(object),
-                printable(what)
-            );
+            let (kind, object, what) = (paint(kind, Tone::Bad, colour), printable(object), printable(what));
+            println!("{kind}: {object}: {what}: {advice}");
         }
     }
     if below > BELOW_GOAL_SHOWN {

@@ -14,7 +14,7 @@ use dfs_proto::words::path_in_words;
 
 pub(crate) use self::storage::{cold_json, describe};
 use crate::connect::{Connection, Target, status_of};
-use crate::output::{Tone, from_root, pairs, print_json, say, shown};
+use crate::output::{Pairs, from_root, print_json, say, shown};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -76,6 +76,12 @@ struct Changed {
     note: Option<String>,
 }
 
+impl Changed {
+    fn counts(&self) -> String {
+        format!("{} files and {} directories", self.files, self.directories)
+    }
+}
+
 fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
     let path = &args.path;
     let ino = target.inode_of(path)?;
@@ -91,9 +97,8 @@ fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
     if target.json {
         return print_json(&changed);
     }
-    let Changed { files, directories, note } = &changed;
-    say!("{files} files and {directories} directories changed");
-    if let Some(note) = note {
+    say!("{} changed", changed.counts());
+    if let Some(note) = &changed.note {
         say!("{note}");
     }
     if is_dir && !args.recursive && !request.changes.is_empty() && has_entries(path) {
@@ -114,22 +119,18 @@ fn walk(conn: &Connection, request: &SetStorage, path: &Path, changed: &mut Chan
     while let Some(dir) = dirs.pop() {
         let mut below = Some(0);
         while let Some(cookie) = below {
-            let part =
-                match send(conn, &SetStorage { ino: dir, below: Some(cookie), ..request.clone() }, path) {
-                    Ok(part) => part,
-                    Err(gone) if dir != root && status_of(&gone) == Some(Status::NotFound) => break,
-                    Err(error) => {
-                        let Changed { files, directories, .. } = changed;
-                        let so_far = format!("{files} files and {directories} directories were changed");
-                        return Err(error.context(format!("{so_far}; repeat the command to continue")));
-                    }
-                };
+            let request = SetStorage { ino: dir, below: Some(cookie), ..request.clone() };
+            let part = match send(conn, &request, path) {
+                Err(gone) if dir != root && status_of(&gone) == Some(Status::NotFound) => break,
+                part => part.with_context(|| {
+                    format!("{} were changed; repeat the command to continue", changed.counts())
+                })?,
+            };
             changed.files += part.files;
             changed.directories += part.dirs;
             below = part.next;
             dirs.extend(part.inner);
-            let Changed { files, directories, .. } = &changed;
-            progress.say(format!("{files} files and {directories} directories changed"));
+            progress.say(format!("{} changed", changed.counts()));
         }
     }
     Ok(())
@@ -150,21 +151,20 @@ fn show(target: &Target, path: &Path) -> anyhow::Result<()> {
         return print_json(&json(&report));
     }
     let GoalReport { own, goal, max, cluster_goal, policy_max, servers, hosts, .. } = &report;
-    let from = |own: Option<u8>, of: &str| if own.is_some() { "set on this path" } else { of }.to_owned();
+    let of_goal = if own.goal.is_some() { "set on this path" } else { "cluster default" };
     let of_max = match own.max {
         Some(wanted) if wanted != *max => format!("{wanted} set on this path, policy limit {policy_max}"),
         Some(_) => "set on this path".to_owned(),
         None => "policy limit".to_owned(),
     };
-    let mut lines = vec![
-        ("path", from_root(&report.path), Tone::Plain),
-        ("goal", format!("{goal} ({})", from(own.goal, "cluster default")), Tone::Plain),
-        ("max replicas", format!("{max} ({of_max})"), Tone::Plain),
-        ("cluster goal", cluster_goal.to_string(), Tone::Plain),
-        ("writable", format!("{servers} servers on {hosts} hosts"), Tone::Plain),
-    ];
-    lines.splice(3..3, describe(&report.settings));
-    pairs(&lines);
+    let mut page = Pairs::default();
+    page.plain("path", from_root(&report.path));
+    page.plain("goal", format!("{goal} ({of_goal})"));
+    page.plain("max replicas", format!("{max} ({of_max})"));
+    describe(&report.settings, &mut page);
+    page.plain("cluster goal", cluster_goal);
+    page.plain("writable", format!("{servers} servers on {hosts} hosts"));
+    page.print();
     if report.dir {
         say!("New files and subdirectories inherit the values set on this directory.");
     }

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use dfs_proto::admin::{Heat, HeatReport};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, cost, from_root, on_terminal, print_json, throughput};
+use crate::output::{Table, Tone, cost, from_root, json_or, on_terminal, throughput};
 
 /// The refresh interval of `--watch`. Servers report to the master once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,54 +53,30 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 fn show(target: &Target, report: &HeatReport) -> anyhow::Result<()> {
-    if target.json {
-        return print_json(&report.shown());
-    }
-    print(report);
-    Ok(())
+    json_or(target.json, &report.shown(), || print(report))
 }
 
 /// Prints the report as a table.
 pub(crate) fn print(report: &HeatReport) {
     if report.chunks.is_empty() {
-        println!("no recent reads or writes");
-        return;
+        return println!("no recent reads or writes");
     }
-    let mut table = Table::new(&[
-        "READ",
-        "REQUESTS",
-        "READ COST",
-        "WRITE COST",
-        "REPLICAS",
-        "GOAL",
-        "SERVERS",
-        "CHUNK",
-        "FILE",
-    ]);
-    for chunk in &report.chunks {
-        let replicas = chunk.replicas.len();
-        let coming = if chunk.to_come > 0 { format!(" +{}", chunk.to_come) } else { String::new() };
-        table.row(vec![
-            (throughput(chunk.read_bytes_per_s), if chunk.hot { Tone::Bad } else { Tone::Plain }),
-            (format!("{}/s", chunk.read_requests_per_s), Tone::Plain),
-            (cost(chunk.recent_milli), Tone::Plain),
-            (cost(chunk.write_milli), Tone::Plain),
-            (format!("{replicas}{coming}"), Tone::Plain),
-            (chunk.code.clone().unwrap_or_else(|| chunk.goal.to_string()), Tone::Plain),
-            (
-                chunk
-                    .replicas
-                    .iter()
-                    .map(String::as_str)
-                    .chain(chunk.code.as_ref().map(|_| "(fragments)"))
-                    .collect::<Vec<_>>()
-                    .join(" "),
-                Tone::Plain,
-            ),
-            (chunk.chunk.to_string(), Tone::Faint),
-            (format!("{}:{}", from_root(&chunk.path), chunk.index.0), Tone::Plain),
-        ]);
-    }
-    table.print();
+    Table::of(&report.chunks)
+        .toned("READ", |it| (throughput(it.read_bytes_per_s), Tone::bad_if(it.hot)))
+        .plain("REQUESTS", |it| format!("{}/s", it.read_requests_per_s))
+        .plain("READ COST", |it| cost(it.recent_milli))
+        .plain("WRITE COST", |it| cost(it.write_milli))
+        .plain("REPLICAS", |it| match it.to_come {
+            0 => it.replicas.len().to_string(),
+            coming => format!("{} +{coming}", it.replicas.len()),
+        })
+        .plain("GOAL", |it| it.code.clone().unwrap_or_else(|| it.goal.to_string()))
+        .plain("SERVERS", |it| {
+            let fragments = it.code.as_ref().map(|_| "(fragments)");
+            Vec::from_iter(it.replicas.iter().map(String::as_str).chain(fragments)).join(" ")
+        })
+        .toned("CHUNK", |it| (it.chunk, Tone::Faint))
+        .plain("FILE", |it| format!("{}:{}", from_root(&it.path), it.index.0))
+        .print();
     println!("Totals over all replicas. Cost is 1 unit per request plus 1 per 64 KiB.");
 }

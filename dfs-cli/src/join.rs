@@ -18,7 +18,7 @@ use dfs_proto::security::{Identity, PrincipalRole, Token};
 use dfs_proto::words::shell_word;
 
 use crate::connect::{Runtime, Target, caller};
-use crate::output::{print_json, say, shown};
+use crate::output::{json_or, say, shown};
 use crate::{token, values};
 
 /// More than a master's credential and CA key take together.
@@ -48,10 +48,7 @@ pub(crate) struct Args {
 /// Joins. `file` is the value of `--credential`. `DFS_CREDENTIAL` does not count, since it names a credential in use.
 pub(crate) fn run(target: &Target, file: Option<&Path>, args: &Args) -> anyhow::Result<()> {
     let token = token::text::read(&args.token_file)?;
-    let masters = match &target.master {
-        Some(text) => MasterList::parse(text)?,
-        None => MasterList::of(token.masters.iter().map(String::as_str))?,
-    };
+    let masters = masters(target, &token.masters)?;
     ensure!(!masters.endpoints().is_empty(), "the token has no address; give the master's with --master");
     if token.role == PrincipalRole::Master {
         ensure!(
@@ -85,6 +82,14 @@ pub(crate) fn run(target: &Target, file: Option<&Path>, args: &Args) -> anyhow::
     Ok(())
 }
 
+/// Returns the addresses of `--master`, or else `known`.
+pub(crate) fn masters(target: &Target, known: &[String]) -> anyhow::Result<MasterList> {
+    Ok(match &target.master {
+        Some(text) => MasterList::parse(text)?,
+        None => MasterList::of(known.iter().map(String::as_str))?,
+    })
+}
+
 fn already_joined(path: &Path) -> String {
     format!("{} already exists, and the token was not used; to replace it, repeat with --force", shown(path))
 }
@@ -97,18 +102,16 @@ pub(crate) fn enrol(
     path: &Path,
 ) -> anyhow::Result<Identity> {
     let advice = if rustix::process::geteuid().is_root() { "" } else { "run as root, or " };
+    let file = shown(path);
     let reserved = reserve(path).with_context(|| {
-        format!(
-            "the token was not used, because {} cannot be written ({advice}choose another place)",
-            shown(path)
-        )
+        format!("the token was not used, because {file} cannot be written ({advice}choose another place)")
     })?;
     let progress = Progress::show("joining");
     let joined = Runtime::new()?.block_on(dfs_auth::join(token, masters, name)).context("cannot join")?;
     drop((progress, reserved));
     let id = joined.identity.principal;
     store(&joined, path).with_context(|| {
-        format!("cannot store {}; run `dfs credential revoke {id}`, and join with a new token", shown(path))
+        format!("cannot store {file}; run `dfs credential revoke {id}`, and join with a new token")
     })?;
     Ok(joined.identity)
 }
@@ -156,17 +159,16 @@ fn store(joined: &Joined, path: &Path) -> std::io::Result<()> {
 
 fn show(target: &Target, identity: &Identity, path: &Path, masters: &MasterList) -> anyhow::Result<()> {
     let Identity { cluster, role, principal, .. } = identity;
-    if target.json {
-        return print_json(&serde_json::json!({
-            "cluster": cluster,
-            "role": role,
-            "id": principal,
-            "credential": path.to_string_lossy(),
-            "masters": masters.endpoints().iter().map(Endpoint::to_string).collect::<Vec<_>>(),
-        }));
-    }
-    say!("joined cluster {cluster} with {role} credential {principal}, stored in {}", shown(path));
-    Ok(())
+    let value = serde_json::json!({
+        "cluster": cluster,
+        "role": role,
+        "id": principal,
+        "credential": path.to_string_lossy(),
+        "masters": masters.endpoints().iter().map(Endpoint::to_string).collect::<Vec<_>>(),
+    });
+    let line =
+        format!("joined cluster {cluster} with {role} credential {principal}, stored in {}", shown(path));
+    json_or(target.json, &value, || say!("{line}"))
 }
 
 fn advise_revocation(old: &Identity) {
@@ -182,11 +184,8 @@ fn advise_revocation(old: &Identity) {
 
 /// Prints the next step.
 fn advise(role: PrincipalRole, path: &Path, masters: &MasterList) {
-    let option = if path == default_credential(role) {
-        String::new()
-    } else {
-        format!(" --credential {}", shell_word(path))
-    };
+    let is_default = path == default_credential(role);
+    let option = if is_default { String::new() } else { format!(" --credential {}", shell_word(path)) };
     match role {
         PrincipalRole::ChunkServer => {
             say!(

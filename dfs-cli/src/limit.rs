@@ -5,7 +5,7 @@ use clap::{ArgGroup, Subcommand};
 use dfs_proto::users::{Limited, ListRateLimits, Rate, RateLimitReport, SetRateLimit};
 
 use crate::connect::{Connection, Target};
-use crate::output::{Table, print_json, say, throughput};
+use crate::output::{Table, or_dash, print_json, say, throughput};
 use crate::values::{Bound, bound};
 use crate::{accounts, credentials};
 
@@ -62,10 +62,9 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Remove(subject) => (subject, Some(Bound(None)), Some(Bound(None))),
         Command::List if target.json => return print_json(&list),
         Command::List => {
-            if list.limits.is_empty() {
-                say!("No user or credential has a rate limit.")
-            } else {
-                print(&list.limits)
+            match &list.limits[..] {
+                [] => say!("No user or credential has a rate limit."),
+                limits => print(limits),
             }
             if let Some(changes) = list.audit_changes_per_s {
                 say!(
@@ -86,11 +85,8 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         .with_context(|| format!("cannot change the rate limit of {}", label(&limit)))?;
     match limit.rate == Rate::default() {
         _ if target.json => print_json(&limit)?,
-        true => say!(
-            "{} {}",
-            label(&limit),
-            if old == limit.rate { "has no rate limit" } else { "no longer has a rate limit" }
-        ),
+        true if old == limit.rate => say!("{} has no rate limit", label(&limit)),
+        true => say!("{} no longer has a rate limit", label(&limit)),
         false => print(&[limit]),
     }
     Ok(())
@@ -127,12 +123,9 @@ fn label(limit: &RateLimitReport) -> String {
 }
 
 fn print(limits: &[RateLimitReport]) {
-    let mut table = Table::new(&["SUBJECT", "OPERATIONS", "BYTES"]);
-    for limit in limits {
-        let ops = limit.rate.ops_per_s.map(|ops| format!("{ops}/s"));
-        let cells =
-            [ops, limit.rate.bytes_per_s.map(throughput)].map(|it| it.unwrap_or_else(|| "-".to_owned()));
-        table.plain_row([label(limit)].into_iter().chain(cells));
-    }
-    table.print();
+    Table::of(limits)
+        .plain("SUBJECT", label)
+        .plain("OPERATIONS", |it| or_dash(it.rate.ops_per_s.map(|ops| format!("{ops}/s"))))
+        .plain("BYTES", |it| or_dash(it.rate.bytes_per_s.map(throughput)))
+        .print();
 }

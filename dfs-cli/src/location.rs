@@ -135,11 +135,8 @@ impl Location<'_> {
     /// Fails unless the path's parent is an existing directory outside snapshots.
     pub(crate) fn require_parent(&self) -> anyhow::Result<()> {
         if let [first, _, ..] = &self.rest[..] {
-            bail!(
-                "cannot create {}: there is no directory {}",
-                shown(&self.given),
-                shown(self.dir.join(first))
-            );
+            let missing = shown(self.dir.join(first));
+            bail!("cannot create {}: there is no directory {missing}", shown(&self.given));
         }
         self.require_live()
     }

@@ -249,6 +249,16 @@ impl Command {
             _ => Needs::Reports,
         }
     }
+
+    /// Returns the exit code after an error. A check has 2, because 1 means that it found a problem.
+    fn failure(&self) -> ExitCode {
+        match self {
+            Command::Mirror(mirror::Command::Status { .. } | mirror::Command::Verify(_))
+            | Command::Fsck(_)
+            | Command::Damaged(_) => ExitCode::from(2),
+            _ => ExitCode::FAILURE,
+        }
+    }
 }
 
 fn command() -> clap::Command {
@@ -282,15 +292,14 @@ fn main() -> ExitCode {
     }
     let args = match command().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
-        Err(wrong) if wrong.use_stderr() => {
-            return wrong_usage("dfs", &help::with_tips(&wrong));
-        }
+        Err(wrong) if wrong.use_stderr() => return wrong_usage("dfs", &help::with_tips(&wrong)),
         Err(help) => help.exit(),
     };
-    dispatch(args)
+    let failure = args.command.failure();
+    dispatch(args).inspect_err(output::complain).unwrap_or(failure)
 }
 
-fn dispatch(args: Args) -> ExitCode {
+fn dispatch(args: Args) -> anyhow::Result<ExitCode> {
     let from_environment =
         std::env::var_os("DFS_CREDENTIAL").filter(|path| !path.is_empty()).map(PathBuf::from);
     let target = connect::Target::new(args.master, args.credential.clone().or(from_environment), args.json);
@@ -313,14 +322,12 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Damaged(args) => return damaged::run(&target, &args),
         Command::Conflict(command) => conflict::run(&target, &command),
         Command::DiscardDamaged(args) => repair::run(&target, &args),
-        Command::Cluster(command) => {
-            return output::ended(cluster::run(&target, &command), ExitCode::FAILURE);
-        }
+        Command::Cluster(command) => return cluster::run(&target, &command),
         Command::Setup(args) => setup::run(&target, &args),
         Command::Token(command) => token::run(&target, &command),
         Command::Join(join) => join::run(&target, args.credential.as_deref(), &join),
         Command::Credential(command) => credentials::run(&target, &command),
-        Command::Secure(command) => return output::ended(secure::run(&target, &command), ExitCode::FAILURE),
+        Command::Secure(command) => return secure::run(&target, &command),
         Command::Page(args) => page::run(&target, &args),
         Command::Master(command) => master::run(&target, &command),
         Command::Server(command) => server::run(&target, &command),
@@ -330,7 +337,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Heat(command) => heat::run(&target, &command),
         Command::Policy(command) => policy::run(&target, &command),
         Command::Goal(command) => goal::run(&target, &command),
-        Command::Du(args) => return output::ended(du::run(&target, &args), ExitCode::FAILURE),
+        Command::Du(args) => return du::run(&target, &args),
         Command::Sync(args) => sync::run(&args),
         Command::Warm(args) => warm::run(&args, target.json),
         Command::Cache(args) => cache::run(&args, target.json),
@@ -344,5 +351,5 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Share(args) => gateway::run(&target, args, dfs_accounts::commands::share),
         Command::Dev(command) => dev::run(&command, target.json),
     };
-    output::ended(result.map(|()| ExitCode::SUCCESS), ExitCode::FAILURE)
+    result.map(|()| ExitCode::SUCCESS)
 }

@@ -56,15 +56,13 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
-    let change = |change: &dyn Fn(&Group) -> anyhow::Result<GroupReport>| {
-        let after = change(&Group::connect(target)?)?;
-        if target.json { print_json(&after) } else { Ok(()) }
+    let connect = || anyhow::Ok(Group { conn: target.connection(None)?, json: target.json });
+    let after = match command {
+        Command::List => return list::run(target),
+        Command::Remove { member, revoke } => connect()?.remove(member, *revoke)?,
+        Command::HandOver { member } => connect()?.hand_over(member.as_deref())?,
     };
-    match command {
-        Command::List => list::run(target),
-        Command::Remove { member, revoke } => change(&|group| group.remove(member, *revoke)),
-        Command::HandOver { member } => change(&|group| group.hand_over(member.as_deref())),
-    }
+    if target.json { print_json(&after) } else { Ok(()) }
 }
 
 /// Changes a group through its leader. Each change returns the resulting report.
@@ -74,12 +72,8 @@ struct Group {
 }
 
 impl Group {
-    fn connect(target: &Target) -> anyhow::Result<Group> {
-        Ok(Group { conn: target.connection(None)?, json: target.json })
-    }
-
     fn remove(&self, text: &str, revoke: bool) -> anyhow::Result<GroupReport> {
-        let before = self.settled()?;
+        let before = self.settled(|_| true)?;
         let member = find(&before, text)?;
         let failed = || format!("cannot remove {}", label(member));
         if before.leader == Some(member.id) {
@@ -128,7 +122,7 @@ impl Group {
             return Ok(());
         }
         for credential in left {
-            let revoked = crate::secure::order(&self.conn, &Revoke::Credential(credential.id));
+            let revoked = self.conn.order(&Revoke::Credential(credential.id));
             revoked.with_context(|| format!("cannot revoke {}", label(credential)))?;
             self.say(&format!("its {} was revoked", label(credential)));
         }
@@ -136,7 +130,7 @@ impl Group {
     }
 
     fn hand_over(&self, text: Option<&str>) -> anyhow::Result<GroupReport> {
-        let before = self.settled()?;
+        let before = self.settled(|_| true)?;
         let to = text.map(|text| find(&before, text)).transpose()?;
         if let Some(leader) = to.filter(|to| before.leader == Some(to.id)) {
             self.say(&format!("{} is already the leader", label(leader)));
@@ -155,23 +149,20 @@ impl Group {
             "the transfer failed, and {leader} was elected; see `dfs master list`"
         );
         self.say(&format!("{leader} is now the leader"));
-        self.settled_and(|report| health::hears_same_voters(before, report))
+        self.settled(|report| health::hears_same_voters(before, report))
     }
 
     /// Sends an order and fails if it is refused. The caller must wait for its effect, since the reply can be lost.
     fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<()> {
-        match crate::secure::order(&self.conn, request) {
+        match self.conn.order(request) {
             Err(error) if !error.is::<OutcomeUnknown>() => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// Returns the leader's report. Waits until a new leader can judge an order, which it would otherwise refuse.
-    fn settled(&self) -> anyhow::Result<GroupReport> {
-        self.settled_and(|_| true)
-    }
-
-    fn settled_and(&self, also: impl Fn(&GroupReport) -> bool) -> anyhow::Result<GroupReport> {
+    /// Returns the leader's report. Waits until a new leader can judge an order, which it would otherwise refuse, and until
+    /// `also` holds.
+    fn settled(&self, also: impl Fn(&GroupReport) -> bool) -> anyhow::Result<GroupReport> {
         let limit = Deadline::after(SETTLE_MAX);
         // Right after an election, a voter that lacks only the leader's first record counts as catching up.
         let is_ready =

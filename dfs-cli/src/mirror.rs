@@ -13,11 +13,8 @@ use clap::Subcommand;
 use dfs_mirror::{Mirror, Reading, Retention, RunOptions, VerifyOptions};
 
 use crate::connect::Target;
-use crate::output::{ended, shown};
+use crate::output::{json_or, shown};
 use crate::values;
-
-/// The exit code of a check that could not be completed.
-const CHECK_FAILED: u8 = 2;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -121,31 +118,17 @@ fn timeout(text: &str) -> anyhow::Result<Duration> {
     Ok(timeout)
 }
 
-pub(crate) fn run(options: Target, command: Command) -> ExitCode {
-    let is_check = matches!(command, Command::Status { .. } | Command::Verify(_));
-    ended(execute(options, command), if is_check { CHECK_FAILED.into() } else { ExitCode::FAILURE })
-}
-
-fn execute(options: Target, command: Command) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(options: Target, command: Command) -> anyhow::Result<ExitCode> {
     crate::signals::ignore_closed_pipes();
     let json = options.json;
     let open = |args: TargetArgs| Mirror::new(Box::new(options), args.target, args.timeout);
     match command {
-        Command::Run(RunArgs {
-            source,
-            target,
-            reading,
-            keep,
-            keep_daily,
-            keep_weekly,
-            overwrite,
-            repair,
-        }) => {
+        Command::Run(args) => {
+            let RunArgs { source, target, reading, keep, keep_daily, keep_weekly, overwrite, repair } = args;
             let (reading, retention) = (reading.into(), Retention { keep, keep_daily, keep_weekly });
-            report::run(
-                json,
-                &open(target)?.run(&RunOptions { source, reading, retention, overwrite, repair })?,
-            )
+            let mirror = open(target)?;
+            let report = mirror.run(&RunOptions { source, reading, retention, overwrite, repair })?;
+            json_or(json, &report, || report::run(&report)).map(|()| ExitCode::SUCCESS)
         }
         Command::Status { target, max_age } => {
             report::status(json, &shown(&target.target), open(target)?.status()?, max_age)

@@ -84,13 +84,12 @@ impl Mount {
 
     /// Reads an attribute on another thread, because a hung client must not block the command.
     fn xattr(&self, name: &'static str, timeout: Duration) -> Option<Vec<u8>> {
-        let (at, (sender, receiver)) = (self.at.clone(), std::sync::mpsc::channel());
-        std::thread::spawn(move || {
+        let at = self.at.clone();
+        crate::clock::within(timeout, move || {
             let mut value = [0; 4096];
             let len = rustix::fs::getxattr(at, name, &mut value[..]).ok()?;
-            sender.send(value[..len].to_vec()).ok()
-        });
-        receiver.recv_timeout(timeout).ok()
+            Some(value[..len].to_vec())
+        })?
     }
 
     /// Returns whether both mounts use the same masters.

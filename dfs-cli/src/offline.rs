@@ -18,23 +18,29 @@ use crate::output::shown;
 /// How often another program's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Pipes `dfs-chunkserver headers` for these disks into `master`, and returns the master's exit code.
-pub(crate) fn pipe(disks: &[PathBuf], options: &[&str], mut master: Command) -> anyhow::Result<ExitCode> {
+/// Returns the command `dfs-chunkserver headers` for these disks, and its program for messages.
+fn headers(disks: &[PathBuf], options: &[&str]) -> anyhow::Result<(Command, String)> {
     let reader = crate::programs::find("dfs-chunkserver")?;
     let mut headers = Command::new(&reader);
     headers.arg("headers").args(options).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     for disk in disks {
         headers.arg("--disk").arg(utf8_alias(disk)?);
     }
+    Ok((headers, reader.display().to_string()))
+}
+
+/// Pipes `dfs-chunkserver headers` for these disks into `master`, and returns the master's exit code.
+pub(crate) fn pipe(disks: &[PathBuf], options: &[&str], mut master: Command) -> anyhow::Result<ExitCode> {
+    let (mut headers, reader) = headers(disks, options)?;
     let progress = Progress::show("reading the disks");
-    let mut headers = headers.spawn().with_context(|| format!("cannot start {}", reader.display()))?;
+    let mut headers = headers.spawn().with_context(|| format!("cannot start {reader}"))?;
     let listing = headers.stdout.take().context("cannot read the output of dfs-chunkserver")?;
     let result = master.stdin(Stdio::from(listing)).stderr(Stdio::piped()).spawn();
     let result = result.and_then(std::process::Child::wait_with_output);
     let writer = Path::new(master.get_program()).display().to_string();
     // Closes this process's read end of the pipe. Otherwise the listing would block forever once the master has exited.
     drop(master);
-    let read = headers.wait_with_output().with_context(|| format!("{}", reader.display()))?;
+    let read = headers.wait_with_output().context(reader)?;
     let result = result.with_context(|| format!("cannot start {writer}"))?;
     drop(progress);
     // If the disks cannot be read, the master's complaint about a truncated listing adds nothing.
@@ -48,22 +54,15 @@ pub(crate) fn lines(disks: &[PathBuf], options: &[&str]) -> anyhow::Result<Vec<L
     if disks.is_empty() {
         return Ok(Vec::new());
     }
-    let reader = crate::programs::find("dfs-chunkserver")?;
-    let mut headers = Command::new(&reader);
-    headers.arg("headers").args(options).stdin(Stdio::null());
-    for disk in disks {
-        headers.arg("--disk").arg(utf8_alias(disk)?);
-    }
+    let (mut headers, reader) = headers(disks, options)?;
     let _progress = Progress::show("reading the disks");
-    let read = headers.output().with_context(|| format!("cannot start {}", reader.display()))?;
+    let read = headers.output().with_context(|| format!("cannot start {reader}"))?;
     if !read.status.success() {
         bail!("{}", String::from_utf8_lossy(&read.stderr).trim_end().trim_start_matches("dfs-chunkserver: "));
     }
-    let text = std::str::from_utf8(&read.stdout).context("invalid output from `dfs-chunkserver headers`")?;
-    let mut lines = Vec::new();
-    for line in text.lines() {
-        lines.push(serde_json::from_str(line).context("invalid output from `dfs-chunkserver headers`")?);
-    }
+    let invalid = "invalid output from `dfs-chunkserver headers`";
+    let text = std::str::from_utf8(&read.stdout).context(invalid)?;
+    let mut lines = text.lines().map(serde_json::from_str).collect::<Result<Vec<_>, _>>().context(invalid)?;
     match lines.pop() {
         Some(Line::Done { .. }) => Ok(lines),
         Some(_) | None => bail!("incomplete output from `dfs-chunkserver headers`"),
@@ -76,17 +75,24 @@ pub(crate) fn feed(lines: &[Line], mut master: Command) -> anyhow::Result<ExitCo
     let started = master.stdin(Stdio::piped()).spawn();
     let mut running = started.with_context(|| format!("cannot start {name}"))?;
     if let Some(pipe) = running.stdin.take() {
-        let mut pipe = std::io::BufWriter::new(pipe);
         // A master that refuses its input stops reading and prints the reason.
-        let _ = write_lines(&mut pipe, lines);
+        let _ = write_lines(&mut std::io::BufWriter::new(pipe), lines);
     }
     let status = running.wait().with_context(|| name.clone())?;
     exit_code_of(&name, status)
 }
 
-/// Runs `dfs-master` with the arguments that `options` adds, and returns its exit code. Calls `update` periodically to
-/// refresh the progress.
+/// Runs `dfs-master` with the arguments that `options` adds, and returns its exit code.
 pub(crate) fn run_master(
+    target: &Target,
+    activity: &'static str,
+    options: impl FnOnce(&mut Command),
+) -> anyhow::Result<ExitCode> {
+    run_master_watched(target, Progress::show(activity), |_| {}, options)
+}
+
+/// Like [`run_master`], and calls `update` periodically to refresh the progress.
+pub(crate) fn run_master_watched(
     target: &Target,
     progress: Progress,
     update: impl Fn(&Progress),
@@ -95,9 +101,7 @@ pub(crate) fn run_master(
     let program = crate::programs::find("dfs-master")?;
     let mut master = Command::new(&program);
     options(&mut master);
-    if target.json {
-        master.arg("--json");
-    }
+    master.args(target.json.then_some("--json"));
     master.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let running = master.spawn().with_context(|| format!("cannot start {}", program.display()))?;
     // The output is printed after the progress line has been cleared.
@@ -118,10 +122,8 @@ pub(crate) fn run_master(
 }
 
 fn exit_code_of(name: &str, status: ExitStatus) -> anyhow::Result<ExitCode> {
-    match status.code().and_then(|code| u8::try_from(code).ok()) {
-        Some(code) => Ok(ExitCode::from(code)),
-        None => bail!("{name} was terminated ({status})"),
-    }
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
+    code.map(ExitCode::from).with_context(|| format!("{name} was terminated ({status})"))
 }
 
 fn write_lines(to: &mut impl Write, lines: &[Line]) -> std::io::Result<()> {

@@ -4,20 +4,19 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use dfs_auth::{Authority, secret_file};
 use dfs_manage::progress::Progress;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::Keyring;
 use dfs_proto::control::{
-    CopyFile, CopyFiles, CopyPart, HeaderPart, LOG_MIRRORS_MAX, LOG_READ_MAX, ListCopies, ListHeaders,
-    ReadCopy,
+    CopyFile, CopyFiles, LOG_MIRRORS_MAX, LOG_READ_MAX, ListCopies, ListHeaders, ReadCopy,
 };
 use dfs_proto::ids::{ChunkId, ClusterId, PrincipalId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
 use dfs_proto::security::{Identity, PrincipalRole, random_bytes};
 
-use crate::connect::{self, Refused, Target};
+use crate::connect::{self, Connection, Refused, Target};
 use crate::offline;
 use crate::output::{bytes, shown, warn};
 
@@ -36,18 +35,14 @@ pub(crate) fn keyring(target: &Target, ca: Option<&Path>) -> anyhow::Result<Keyr
 }
 
 /// Connects to a chunk server, which must be of `cluster` once that is known.
-fn dial(
-    server: &str,
-    keyring: &Keyring,
-    cluster: &mut Option<ClusterId>,
-) -> anyhow::Result<connect::Connection> {
-    let (conn, theirs) = connect::chunk_server(server, *cluster, keyring).map_err(|error| {
+fn dial(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) -> anyhow::Result<Connection> {
+    let conn = connect::chunk_server(server, *cluster, keyring).map_err(|error| {
         if !error.is::<Refused>() {
             return error;
         }
         anyhow!("{error}; while no master runs, give an admin's --credential or the saved CA with --ca, or stop the server and use --disk")
     })?;
-    cluster.get_or_insert(theirs);
+    cluster.get_or_insert(conn.cluster());
     Ok(conn)
 }
 
@@ -68,19 +63,18 @@ pub(crate) fn listing(
         match headers_of(server, keyring, &mut cluster) {
             Ok(more) => lines.extend(more),
             Err(error) if skip_failed => warn(&format!("dfs: server skipped: {error:#}")),
-            Err(error) => {
-                return Err(anyhow!(
-                    "{error:#}; use --accept-missing-replicas to continue without this server"
-                ));
-            }
+            Err(error) => bail!("{error:#}; use --accept-missing-replicas to continue without this server"),
         }
     }
+    ensure!(lines.iter().any(|line| matches!(line, Line::End { .. })), "no chunk server is reachable");
+    Ok(finish(lines))
+}
+
+/// Appends the last line of a listing, which counts its disks.
+fn finish(mut lines: Vec<Line>) -> Vec<Line> {
     let disks = lines.iter().filter(|line| matches!(line, Line::End { .. })).count() as u64;
-    if disks == 0 {
-        return Err(anyhow!("no chunk server is reachable"));
-    }
     lines.push(Line::Done { disks });
-    Ok(lines)
+    lines
 }
 
 fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
@@ -120,10 +114,7 @@ pub(crate) fn mirrors(
         }
         next += 1;
     }
-    let mut lines = search.lines;
-    let disks = lines.iter().filter(|line| matches!(line, Line::End { .. })).count() as u64;
-    lines.push(Line::Done { disks });
-    Ok(lines)
+    Ok(finish(search.lines))
 }
 
 /// The progress of a search for log mirrors.
@@ -157,7 +148,7 @@ fn is_curable(error: &anyhow::Error) -> bool {
 }
 
 fn fetch_mirrors(
-    conn: &connect::Connection,
+    conn: &Connection,
     server: &str,
     search: &mut Search,
     dir: &Path,
@@ -165,7 +156,7 @@ fn fetch_mirrors(
     let mut lines = Vec::new();
     let progress = Progress::show(format!("fetching log mirrors from {server}"));
     for disk in 0.. {
-        let part: CopyPart = conn.call(&ListCopies { disk }).with_context(|| server.to_owned())?;
+        let part = conn.call(&ListCopies { disk }).with_context(|| server.to_owned())?;
         let Some(of) = part.disk else { break };
         search.add_listed(part.mirror_list);
         if search.has(&of) {
@@ -191,7 +182,7 @@ fn fetch_mirrors(
     Ok(lines)
 }
 
-fn fetch(conn: &connect::Connection, disk: u16, file: &CopyFile, to: &Path) -> anyhow::Result<()> {
+fn fetch(conn: &Connection, disk: u16, file: &CopyFile, to: &Path) -> anyhow::Result<()> {
     if let Some(dir) = to.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -201,12 +192,9 @@ fn fetch(conn: &connect::Connection, disk: u16, file: &CopyFile, to: &Path) -> a
         let len = u32::try_from(file.len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
         let (body, bytes) =
             conn.call_with_payload(&ReadCopy { disk, name: file.name.clone(), offset, len })?;
-        if crc32c(&bytes) != body.crc || bytes.len() > LOG_READ_MAX as usize {
-            bail!("checksum or length mismatch in the received data");
-        }
-        if bytes.is_empty() {
-            bail!("the file was truncated during the transfer");
-        }
+        let is_intact = crc32c(&bytes) == body.crc && bytes.len() <= LOG_READ_MAX as usize;
+        ensure!(is_intact, "checksum or length mismatch in the received data");
+        ensure!(!bytes.is_empty(), "the file was truncated during the transfer");
         out.write_all(&bytes)?;
         offset += bytes.len() as u64;
     }
@@ -221,8 +209,7 @@ fn headers_of(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) 
     for disk in 0.. {
         let (mut from, mut count, mut listed) = (ChunkId(0), 0, false);
         loop {
-            let part: HeaderPart =
-                conn.call(&ListHeaders { disk, from }).with_context(|| server.to_owned())?;
+            let part = conn.call(&ListHeaders { disk, from }).with_context(|| server.to_owned())?;
             let Some(of) = part.disk else { return Ok(lines) };
             if !std::mem::replace(&mut listed, true) {
                 lines.push(Line::Disk(of));
@@ -230,13 +217,9 @@ fn headers_of(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) 
             count += part.replicas.len() as u64;
             progress.say(format!("reading the headers of {server}: {count} on disk {disk}"));
             lines.extend(part.replicas.into_iter().map(Line::Replica));
-            match part.next {
-                Some(next) if next > from => from = next,
-                Some(_) => {
-                    return Err(anyhow!("{server}: invalid reply: the header listing does not advance"));
-                }
-                None => break,
-            }
+            let Some(next) = part.next else { break };
+            ensure!(next > from, "{server}: invalid reply: the header listing does not advance");
+            from = next;
         }
         lines.push(Line::End { replicas: count, damaged_slots: 0 });
     }

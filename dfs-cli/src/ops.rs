@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use dfs_manage::output::Columns;
 use dfs_proto::admin::{DaemonOps, Flight, Ops, OpsReport, Side, WaitingRequest};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, micros, print_json, say, span};
+use crate::output::{Table, Tone, json_or, micros, say, span};
 
 /// Operations of this age or more are highlighted.
 const LONG_US: u64 = 1_000_000;
@@ -23,79 +24,65 @@ pub(crate) struct Args {
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let min_us = u64::try_from(args.min.as_micros()).unwrap_or(u64::MAX);
     let report = target.connection(None)?.call(&Ops { min_us, most: args.number })?;
-    if target.json {
-        print_json(&report)?;
-    } else {
-        show(&report);
-    }
-    Ok(())
+    json_or(target.json, &report, || show(&report))
 }
 
 fn show(report: &OpsReport) {
-    let mut now = Table::new(&["DAEMON", "AGE", "OPERATION", "OBJECT", "PEER", "REQUEST"]);
-    let mut late = Table::new(&["DAEMON", "DURATION", "ENDED", "OPERATION", "OBJECT", "PEER", "REQUEST"]);
-    let (mut count, mut shown, mut slow) = (0, 0, 0);
+    let (mut count, mut current, mut slow) = (0_u64, Vec::new(), Vec::new());
     for DaemonOps { name, at } in &report.daemons {
         let Some(at) = at else {
             say!("{name} is not responding");
             continue;
         };
         count += at.count;
-        for flight in &at.flights {
-            shown += 1;
-            let tone = if flight.age_us >= LONG_US { Tone::Bad } else { Tone::Plain };
-            let since = (micros(flight.age_us), tone);
-            now.row([plain(name.clone()), since].into_iter().chain(cells(flight)).collect());
-        }
-        for flight in &at.slow {
-            slow += 1;
-            let ended = format!("{} ago", span(flight.ended_ms.unwrap_or_default()));
-            let head = [plain(name.clone()), plain(micros(flight.age_us)), plain(ended)];
-            late.row(head.into_iter().chain(cells(flight)).collect());
-        }
+        current.extend(at.flights.iter().map(|flight| (name, flight)));
+        slow.extend(at.slow.iter().map(|flight| (name, flight)));
     }
+    let shown = current.len() as u64;
     say!("in progress: {count}{}", if shown < count { format!(" ({shown} shown)") } else { String::new() });
     if shown > 0 {
-        now.print();
+        let table = Table::of(&current).plain("DAEMON", |(name, _)| name);
+        print(table.toned("AGE", |(_, it)| (micros(it.age_us), Tone::bad_if(it.age_us >= LONG_US))));
     }
     if !report.waiting.is_empty() {
         println!();
         show_waiting(&report.waiting);
     }
     println!();
-    say!("recent operations slower than 1 s: {slow}");
-    if slow > 0 {
-        late.print();
+    say!("recent operations slower than 1 s: {}", slow.len());
+    if !slow.is_empty() {
+        let table =
+            Table::of(&slow).plain("DAEMON", |(name, _)| name).plain("DURATION", |(_, it)| micros(it.age_us));
+        print(table.plain("ENDED", |(_, it)| format!("{} ago", span(it.ended_ms.unwrap_or_default()))));
     }
 }
 
 fn show_waiting(requests: &[WaitingRequest]) {
-    let mut table = Table::new(&["AGE", "OPERATION", "OBJECT", "PEER", "REASON", "DEADLINE"]);
-    for WaitingRequest { op, ino, peer, reason, age_us, left_us } in requests {
-        let object = ino.map(|ino| format!("inode {ino}")).unwrap_or_default();
-        let deadline = left_us.map(|left_us| format!("in {}", micros(left_us))).unwrap_or_default();
-        let row = [micros(*age_us), op.clone(), object, peer.clone(), reason.clone(), deadline];
-        table.row(row.into_iter().map(plain).collect());
-    }
     say!("waiting at the master:");
-    table.print();
+    Table::of(requests)
+        .plain("AGE", |it| micros(it.age_us))
+        .plain("OPERATION", |it| &it.op)
+        .plain("OBJECT", |it| it.ino.map(|ino| format!("inode {ino}")).unwrap_or_default())
+        .plain("PEER", |it| &it.peer)
+        .plain("REASON", |it| &it.reason)
+        .plain("DEADLINE", |it| it.left_us.map(|us| format!("in {}", micros(us))).unwrap_or_default())
+        .print();
 }
 
-fn plain(text: String) -> (String, Tone) {
-    (text, Tone::Plain)
-}
-
-/// Returns the cells for the operation, its object, its peer, and the application's request that caused it.
-fn cells(flight: &Flight) -> [(String, Tone); 4] {
-    let on = match (flight.ino, flight.chunk) {
-        (Some(ino), Some(chunk)) => format!("inode {ino}, chunk {chunk}"),
-        (Some(ino), None) => format!("inode {ino}"),
-        (None, Some(chunk)) => format!("chunk {chunk}"),
-        (None, None) => String::new(),
-    };
-    let with = match flight.side {
-        Side::Serves | Side::Program => format!("from {}", flight.peer),
-        Side::Calls => format!("waiting for {}", flight.peer),
-    };
-    [plain(flight.op.clone()), plain(on), plain(with), plain(flight.request.clone().unwrap_or_default())]
+/// Prints a table of operations, which ends with their objects, their peers, and the applications' requests that caused them.
+fn print(table: Columns<(&String, &Flight)>) {
+    table
+        .plain("OPERATION", |(_, flight)| &flight.op)
+        .plain("OBJECT", |(_, flight)| match (flight.ino, flight.chunk) {
+            (Some(ino), Some(chunk)) => format!("inode {ino}, chunk {chunk}"),
+            (Some(ino), None) => format!("inode {ino}"),
+            (None, Some(chunk)) => format!("chunk {chunk}"),
+            (None, None) => String::new(),
+        })
+        .plain("PEER", |(_, flight)| match flight.side {
+            Side::Serves | Side::Program => format!("from {}", flight.peer),
+            Side::Calls => format!("waiting for {}", flight.peer),
+        })
+        .plain("REQUEST", |(_, flight)| flight.request.as_deref().unwrap_or_default())
+        .print();
 }

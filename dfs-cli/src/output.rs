@@ -2,7 +2,6 @@
 //! a name cannot add lines or escape sequences.
 
 use std::io::{BufRead, Write};
-use std::process::ExitCode;
 
 pub(crate) use dfs_manage::output::{
     Table, Tone, bytes, colour, counted, date, escape_json, on_terminal, paint, shown, warn,
@@ -31,12 +30,18 @@ pub(crate) fn print_json(value: &(impl serde::Serialize + ?Sized)) -> anyhow::Re
     Ok(())
 }
 
-/// Returns the command's exit code. An error is printed on one line, and yields `failed`.
-pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitCode {
-    result.unwrap_or_else(|error| {
-        eprintln!("dfs: {}", in_words(error.as_ref()));
-        failed
-    })
+/// Prints `value` if `json` is set, and otherwise calls `text`.
+pub(crate) fn json_or(json: bool, value: &impl serde::Serialize, text: impl FnOnce()) -> anyhow::Result<()> {
+    if json {
+        return print_json(value);
+    }
+    text();
+    Ok(())
+}
+
+/// Prints an error on one line.
+pub(crate) fn complain(error: &anyhow::Error) {
+    eprintln!("dfs: {}", in_words(error.as_ref()));
 }
 
 /// Prints the text, and returns the next line of input without its end.
@@ -68,14 +73,38 @@ pub(crate) fn agrees(question: &str) -> anyhow::Result<bool> {
     Ok([&b"y"[..], b"yes"].iter().any(|yes| input.trim_ascii().eq_ignore_ascii_case(yes)))
 }
 
-/// Prints a label and a value per line.
-pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
-    let colour = colour();
-    let width = lines.iter().map(|(label, ..)| label.len()).max().unwrap_or(0);
-    for (label, value, tone) in lines {
-        let label = paint(&format!("{label:<width$}"), Tone::Faint, colour);
-        println!("{label}  {}", paint(value, *tone, colour));
+/// A report with a label and a value per line.
+#[derive(Default)]
+pub(crate) struct Pairs(pub(crate) Vec<(&'static str, String, Tone)>);
+
+impl Pairs {
+    pub(crate) fn toned(&mut self, label: &'static str, value: impl ToString, tone: Tone) {
+        self.0.push((label, value.to_string(), tone));
     }
+
+    pub(crate) fn plain(&mut self, label: &'static str, value: impl ToString) {
+        self.toned(label, value, Tone::Plain);
+    }
+
+    /// Prints the lines that have a value.
+    pub(crate) fn print_non_empty(mut self) {
+        self.0.retain(|(_, value, _)| !value.is_empty());
+        self.print();
+    }
+
+    pub(crate) fn print(self) {
+        let colour = colour();
+        let width = self.0.iter().map(|(label, ..)| label.len()).max().unwrap_or(0);
+        for (label, value, tone) in self.0 {
+            let label = paint(&format!("{label:<width$}"), Tone::Faint, colour);
+            println!("{label}  {}", paint(&value, tone, colour));
+        }
+    }
+}
+
+/// Formats a value for a table, or a dash in its absence.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// Formats a load, given in thousandths of a cost unit per second.

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::connect::{Connection, NoLeader, Target, Until};
 use crate::discover::{LocalMaster, is_local};
-use crate::output::{print_json, say, span, warn};
+use crate::output::{json_or, print_json, say, span, warn};
 use crate::values;
 
 const NO_CREDENTIAL: &str = "the cluster is open, or this command has no credential. The admin ports need tokens and \
@@ -72,11 +72,7 @@ fn login(target: &Target, request: IssueTicket) -> anyhow::Result<(Ticket, PeerA
 
 fn print_certificate(target: &Target, ticket: &Ticket) -> anyhow::Result<()> {
     let pem = ticket.ca_pem.as_deref().context(NO_CREDENTIAL)?;
-    if target.json {
-        return print_json(&json!({ "ca": pem }));
-    }
-    pem.lines().for_each(|line| say!("{line}"));
-    Ok(())
+    json_or(target.json, &json!({ "ca": pem }), || pem.lines().for_each(|line| say!("{line}")))
 }
 
 fn print_token(target: &Target, ticket: &Ticket) -> anyhow::Result<()> {
@@ -85,10 +81,8 @@ fn print_token(target: &Target, ticket: &Ticket) -> anyhow::Result<()> {
         return print_json(&json!({ "token": ticket.secret, "lifetime_s": ticket.lifetime_s }));
     }
     say!("{}", ticket.secret);
-    warn(&format!(
-        "The token lasts {}, or until the credential that requested it is revoked.",
-        lifetime(ticket)
-    ));
+    let lifetime = lifetime(ticket);
+    warn(&format!("The token lasts {lifetime}, or until the credential that requested it is revoked."));
     Ok(())
 }
 

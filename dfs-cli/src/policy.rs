@@ -9,7 +9,7 @@ use dfs_daemon::master_options::PolicyOptions;
 use dfs_proto::admin::{Heat, Policy, PolicyReport};
 
 use crate::connect::Target;
-use crate::output::{Tone, cost, from_root, pairs, print_json, throughput};
+use crate::output::{Pairs, cost, from_root, print_json, throughput};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -54,7 +54,9 @@ const NAMES: [&str; 8] = [
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     let change = match command {
         Command::Show => Policy::default(),
-        Command::Set(set) => change(set),
+        Command::Set(Set { set, hot_class }) => {
+            Policy { hot_class: hot_class.clone().map(|class| class.0.unwrap_or_default()), ..set.change() }
+        }
         Command::Replay(replay) => return self::replay(target, replay),
     };
     let report = target.call(&change, None)?;
@@ -77,10 +79,6 @@ fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
         bail!("{}", stderr.trim_end().trim_start_matches("dfs-master: "));
     }
     Ok(())
-}
-
-fn change(Set { set, hot_class }: &Set) -> Policy {
-    Policy { hot_class: hot_class.clone().map(|class| class.0.unwrap_or_default()), ..set.change() }
 }
 
 fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
@@ -108,34 +106,27 @@ fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
         Some((text, own.basis))
     });
     let (busiest, its_basis) = busiest.unwrap_or_default();
-    let threshold = |set, value| {
-        if report.max_milli == u64::MAX {
-            setting(set, "no server is up".to_owned())
-        } else {
-            setting(set, format!("{bound}{value} per replica"))
-        }
+    let threshold = |set, value| match report.max_milli {
+        u64::MAX => setting(set, "no server is up".to_owned()),
+        _ => setting(set, format!("{bound}{value} per replica")),
     };
-    let lines = [
-        ("max threshold", threshold(&set.max_threshold, max)),
-        ("min threshold", threshold(&set.min_threshold, min)),
-        ("basis", report.basis.clone().unwrap_or_default()),
-        ("busiest chunk", busiest),
-        ("its basis", its_basis),
-        ("max replicas", set.max_replicas.unwrap_or_default().to_string()),
-        ("raise after", seconds(set.raise_after_ms)),
-        ("lower after", seconds(set.lower_after_ms)),
-        ("cooldown", seconds(set.cooldown_ms)),
-        ("replication budget", setting(&set.replication_budget, throughput(report.budget_bytes_per_s))),
-        ("copies throttled", throttle),
-        (
-            "surplus",
-            format!("{} % of the free space", set.surplus_permille.unwrap_or_default() as f64 / 10.0),
-        ),
-        ("hot class", set.hot_class.clone().unwrap_or_else(|| "any".to_owned())),
-        ("pending copies", report.raising.to_string()),
-        ("pending removals", report.lowering.to_string()),
-    ];
-    let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());
-    pairs(&Vec::from_iter(lines.map(|(label, value)| (label, value, Tone::Plain))));
+    let surplus = set.surplus_permille.unwrap_or_default() as f64 / 10.0;
+    let mut page = Pairs::default();
+    page.plain("max threshold", threshold(&set.max_threshold, max));
+    page.plain("min threshold", threshold(&set.min_threshold, min));
+    page.plain("basis", report.basis.as_deref().unwrap_or_default());
+    page.plain("busiest chunk", busiest);
+    page.plain("its basis", its_basis);
+    page.plain("max replicas", set.max_replicas.unwrap_or_default());
+    page.plain("raise after", seconds(set.raise_after_ms));
+    page.plain("lower after", seconds(set.lower_after_ms));
+    page.plain("cooldown", seconds(set.cooldown_ms));
+    page.plain("replication budget", setting(&set.replication_budget, throughput(report.budget_bytes_per_s)));
+    page.plain("copies throttled", throttle);
+    page.plain("surplus", format!("{surplus} % of the free space"));
+    page.plain("hot class", set.hot_class.as_deref().unwrap_or("any"));
+    page.plain("pending copies", report.raising);
+    page.plain("pending removals", report.lowering);
+    page.print_non_empty();
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Finds the other programs of dfs on this machine.
 
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -16,15 +17,21 @@ pub(crate) fn print_config(binary: &str, file: &Path) -> anyhow::Result<Command>
     Ok(command)
 }
 
+/// Returns the arguments for an option, or none if it has no value.
+pub(crate) fn option(name: &str, value: Option<impl AsRef<OsStr>>) -> Vec<OsString> {
+    value.map_or_else(Vec::new, |value| vec![name.into(), value.as_ref().into()])
+}
+
 /// Finds a binary beside this one, or else in PATH.
 pub(crate) fn find(binary: &str) -> anyhow::Result<PathBuf> {
     let beside = std::env::current_exe()?.with_file_name(binary);
-    if beside.is_file() {
-        return Ok(beside);
-    }
+    let missing = || anyhow!("cannot find {binary} at {} or in PATH; install it", beside.display());
+    if beside.is_file() { Ok(beside) } else { in_path(binary).ok_or_else(missing) }
+}
+
+pub(crate) fn in_path(binary: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|dir| dir.join(binary)).find(|file| file.is_file());
-    found.ok_or_else(|| anyhow!("cannot find {binary} at {} or in PATH; install it", beside.display()))
+    std::env::split_paths(&path).map(|dir| dir.join(binary)).find(|file| file.is_file())
 }
 
 /// Returns the path of `dfs-gateway`, or says how to get it.

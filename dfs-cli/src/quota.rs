@@ -15,7 +15,7 @@ use rustix::process::{getegid, geteuid, getgroups};
 
 use crate::connect::{Connection, Refused, Target, status_of};
 use crate::location::Resolver;
-use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
+use crate::output::{Table, Tone, bytes, from_root, or_dash, print_json, say, shown, warn};
 use crate::values::{Bound, bound};
 use crate::{accounts, mounts};
 
@@ -110,12 +110,10 @@ fn select(target: &Target, args: &SubjectArgs) -> anyhow::Result<Selected> {
 pub(crate) fn connect(target: &Target) -> anyhow::Result<Connection> {
     let here = Path::new(".");
     let path = (target.master.is_none() && mounts::containing(here).is_ok()).then_some(here);
-    // Without --master, all mounts are of one cluster, or none would have been chosen. One of them can relay.
-    let is_of_cluster =
-        |mount: &mounts::Mount| target.master.as_ref().is_none_or(|master| *master == mount.master());
     match target.connection(path) {
         Err(error) if error.is::<Refused>() && path.is_none() => {
-            let mount = mounts::of_dfs()?.into_iter().find(is_of_cluster).ok_or(error)?;
+            // Without --master, all mounts are of one cluster, or none would have been chosen. One of them can relay.
+            let mount = mounts::of_dfs()?.into_iter().find(|mount| target.admits(mount)).ok_or(error)?;
             target.connection(Some(&mount.at))
         }
         result => result,
@@ -196,16 +194,14 @@ fn show(target: &Target, named: Option<&Path>) -> anyhow::Result<()> {
 }
 
 /// Returns the quotas that the caller may see, of directories first.
-fn visible(conn: &Connection, mut after: Option<Subject>) -> anyhow::Result<Vec<QuotaReport>> {
-    let mut quotas = Vec::new();
-    loop {
+fn visible(conn: &Connection, after: Option<Subject>) -> anyhow::Result<Vec<QuotaReport>> {
+    let (mut quotas, mut next) = (Vec::new(), Some(after));
+    while let Some(after) = next {
         let page = conn.call_protect(&ListQuotas::All { after }).context("cannot list the quotas")?;
         quotas.extend(page.quotas);
-        after = page.next;
-        if after.is_none() {
-            return Ok(quotas);
-        }
+        next = page.next.map(Some);
     }
+    Ok(quotas)
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
@@ -214,9 +210,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
         say!("No quotas that you may see. Root sets one with `dfs quota set PATH --bytes 10G`.");
         return Ok(());
     }
-    quotas.sort_by(|a, b| {
-        (a.path.is_empty(), &a.path, a.subject).cmp(&(b.path.is_empty(), &b.path, b.subject))
-    });
+    quotas.sort_by_cached_key(|quota| (quota.path.is_empty(), quota.path.clone(), quota.subject));
     print(target, &quotas)
 }
 
@@ -246,45 +240,43 @@ fn print(target: &Target, quotas: &[QuotaReport]) -> anyhow::Result<()> {
     if target.json {
         return print_json(&serde_json::json!({ "quotas": Vec::from_iter(quotas.iter().map(json)) }));
     }
-    let mut table = Table::new(&["TYPE", "NAME", "USED", "LIMIT", "INODES", "LIMIT", "STATE"]);
-    for quota @ QuotaReport { limit, usage, .. } in quotas {
-        let (kind, name) = match quota.subject {
-            Subject::Directory(_) if quota.path.is_empty() => ("directory", "(above the export)".to_owned()),
-            Subject::Directory(_) => ("directory", from_root(&quota.path)),
-            Subject::User(uid) => ("user", accounts::user_name(uid)),
-            Subject::Group(gid) => ("group", accounts::group_name(gid)),
-        };
-        let (state, tone) = match (is_full(quota), *limit == Limit::default()) {
+    Table::of(quotas)
+        .plain("TYPE", |quota| kind(quota.subject))
+        .plain("NAME", |quota| match quota.subject {
+            Subject::Directory(_) if quota.path.is_empty() => "(above the export)".to_owned(),
+            Subject::Directory(_) => from_root(&quota.path),
+            Subject::User(uid) => accounts::user_name(uid),
+            Subject::Group(gid) => accounts::group_name(gid),
+        })
+        .plain("USED", |quota| bytes(quota.usage.bytes))
+        .plain("LIMIT", |quota| or_dash(quota.limit.bytes.map(bytes)))
+        .plain("INODES", |quota| quota.usage.inodes)
+        .plain("LIMIT", |quota| or_dash(quota.limit.inodes))
+        .toned("STATE", |quota| match (is_full(quota), quota.limit == Limit::default()) {
             (true, _) => ("full", Tone::Bad),
             (false, true) => ("no quota", Tone::Faint),
             (false, false) => ("ok", Tone::Good),
-        };
-        let cells = [
-            kind.to_owned(),
-            name,
-            bytes(usage.bytes),
-            limit.bytes.map_or_else(|| "-".to_owned(), bytes),
-            usage.inodes.to_string(),
-            limit.inodes.map_or_else(|| "-".to_owned(), |most| most.to_string()),
-        ];
-        table.row(
-            cells.into_iter().map(|text| (text, Tone::Plain)).chain([(state.to_owned(), tone)]).collect(),
-        );
-    }
-    table.print();
+        })
+        .print();
     Ok(())
 }
 
+fn kind(subject: Subject) -> &'static str {
+    match subject {
+        Subject::Directory(_) => "directory",
+        Subject::User(_) => "user",
+        Subject::Group(_) => "group",
+    }
+}
+
 fn json(quota: &QuotaReport) -> serde_json::Value {
-    let (kind, id, name) = match quota.subject {
-        Subject::Directory(ino) => {
-            ("directory", ino.0, (!quota.path.is_empty()).then(|| path_in_words(&quota.path)))
-        }
-        Subject::User(uid) => ("user", uid.into(), Some(accounts::user_name(uid))),
-        Subject::Group(gid) => ("group", gid.into(), Some(accounts::group_name(gid))),
+    let (id, name) = match quota.subject {
+        Subject::Directory(ino) => (ino.0, (!quota.path.is_empty()).then(|| path_in_words(&quota.path))),
+        Subject::User(uid) => (uid.into(), Some(accounts::user_name(uid))),
+        Subject::Group(gid) => (gid.into(), Some(accounts::group_name(gid))),
     };
     serde_json::json!({
-        "type": kind,
+        "type": kind(quota.subject),
         "id": id,
         "name": name,
         "bytes": quota.usage.bytes,

@@ -10,7 +10,7 @@ use dfs_daemon::encryption::Requirement;
 use dfs_daemon::master_options::RebuildOptions;
 
 use crate::connect::Target;
-use crate::output::ended;
+use crate::programs::option;
 use crate::{offline, online};
 
 #[derive(Debug, clap::Args)]
@@ -36,13 +36,12 @@ pub(crate) struct Args {
     encryption: Requirement,
 }
 
-pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
-    ended(rebuild(target, args), ExitCode::FAILURE)
-}
-
-fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     args.to.iter().try_for_each(|dir| args.encryption.check(dir))?;
-    let writer = crate::programs::find("dfs-master")?;
+    let mut master = Command::new(crate::programs::find("dfs-master")?);
+    master.arg("rebuild").args(option("--data", args.to.as_ref().filter(|_| !args.dry_run)));
+    args.options.pass_to(master.args(option("--ca", args.ca.as_ref())));
+    master.args(target.json.then_some("--json"));
     let mirrors = offline::count_mirrors(&args.disks);
     if mirrors > 0 && !target.json {
         println!(
@@ -50,26 +49,9 @@ fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
         );
     }
     let keyring = online::keyring(target, args.ca.as_deref())?;
-    let master = master(target, args, &writer);
     if args.servers.is_empty() {
         return offline::pipe(&args.disks, &[], master);
     }
     let lines = online::listing(&args.disks, &args.servers, &keyring, args.options.accept_missing_replicas)?;
     offline::feed(&lines, master)
-}
-
-fn master(target: &Target, args: &Args, binary: &std::path::Path) -> Command {
-    let mut master = Command::new(binary);
-    master.arg("rebuild");
-    if let Some(dir) = args.to.as_ref().filter(|_| !args.dry_run) {
-        master.arg("--data").arg(dir);
-    }
-    if let Some(ca) = &args.ca {
-        master.arg("--ca").arg(ca);
-    }
-    args.options.pass_to(&mut master);
-    if target.json {
-        master.arg("--json");
-    }
-    master
 }

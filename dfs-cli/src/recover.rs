@@ -5,14 +5,14 @@ mod unknown;
 
 use std::path::PathBuf;
 
-use anyhow::bail;
+use anyhow::ensure;
 use dfs_daemon::encryption::Requirement;
 use dfs_proto::admin::{Recover, RecoverReport};
 use dfs_proto::ids::LogIndex;
 
 pub(crate) use self::fragments::recoverable;
 use crate::connect::Target;
-use crate::output::{Table, Tone, pairs, print_json};
+use crate::output::{Pairs, Table, Tone, print_json};
 
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("sources").multiple(true)))]
@@ -76,19 +76,15 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
     let before = target.call(&Recover { accept: None }, None)?;
     let Some(index) = args.accept_metadata_loss else { return show(target, &before) };
-    if before.hold.is_none() {
-        bail!("the master is not on hold: there is nothing to recover");
-    }
-    if before.last_index != LogIndex(index) {
-        bail!(
-            "the master's log ends at record {}, not {index}; run `dfs recover` again and use the index that it shows",
-            before.last_index
-        );
-    }
+    ensure!(before.hold.is_some(), "the master is not on hold: there is nothing to recover");
+    let last = before.last_index;
+    ensure!(
+        last == LogIndex(index),
+        "the master's log ends at record {last}, not {index}; run `dfs recover` again and use the index that it shows"
+    );
     let after = target.call(&Recover { accept: Some(LogIndex(index)) }, None)?;
     if target.json {
-        print_json(&after)?;
-        return Ok(());
+        return print_json(&after);
     }
     println!("The hold has ended. Generation {} starts at record {}.", after.generation, after.last_index);
     println!("Unknown replicas are kept; see `dfs recover --list-unknown`.");
@@ -105,21 +101,17 @@ fn at_least(count: u64) -> (String, Tone) {
 
 fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
     if target.json {
-        print_json(report)?;
-        return Ok(());
+        return print_json(report);
     }
     let Some(why) = &report.hold else {
         println!("The master is not on hold: there is nothing to recover.");
         return Ok(());
     };
-    pairs(&[
-        ("on hold", why.clone(), Tone::Bad),
-        (
-            "master's log",
-            format!("ends at record {}, generation {}", report.last_index, report.generation),
-            Tone::Plain,
-        ),
-    ]);
+    let mut page = Pairs::default();
+    page.toned("on hold", why, Tone::Bad);
+    let end = format!("ends at record {}, generation {}", report.last_index, report.generation);
+    page.plain("master's log", end);
+    page.print();
     if report.ahead.is_empty() {
         println!(
             "No connected chunk server has seen a later record. Check in `dfs status` that none is missing."
@@ -143,24 +135,18 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
 
 /// Prints the chunk servers that have seen records beyond the master's log.
 fn show_ahead(report: &RecoverReport) {
-    let mut table = Table::new(&["SERVER", "RECORD", "RECORDS LOST", "CHUNK IDS LOST", "REPLICAS", "REASON"]);
-    for server in &report.ahead {
-        let records = server.index.0.saturating_sub(report.last_index.0);
-        // IDs are reserved in ranges, so only those beyond the last logged range are known to be lost.
-        let chunks = server
-            .max_chunk
-            .filter(|chunk| chunk.generation() >= report.generation)
-            .map_or(0, |chunk| (chunk.counter() + 1).saturating_sub(report.ids_below));
-        table.row(vec![
-            (server.name.clone(), Tone::Plain),
-            (server.index.to_string(), Tone::Plain),
-            at_least(records),
-            at_least(chunks),
-            (server.replicas.to_string(), Tone::Plain),
-            (server.why.clone(), Tone::Plain),
-        ]);
-    }
-    table.print();
+    Table::of(&report.ahead)
+        .plain("SERVER", |server| &server.name)
+        .plain("RECORD", |server| server.index)
+        .toned("RECORDS LOST", |server| at_least(server.index.0.saturating_sub(report.last_index.0)))
+        .toned("CHUNK IDS LOST", |server| {
+            // IDs are reserved in ranges, so only those beyond the last logged range are known to be lost.
+            let newest = server.max_chunk.filter(|chunk| chunk.generation() >= report.generation);
+            at_least(newest.map_or(0, |chunk| (chunk.counter() + 1).saturating_sub(report.ids_below)))
+        })
+        .plain("REPLICAS", |server| server.replicas)
+        .plain("REASON", |server| &server.why)
+        .print();
     println!(
         "The real loss can be much larger: compare the time of this log's backup with the last use of the cluster."
     );

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
-    ClusterStatus, ExamineChunk, FileInfo, RepairChunk, RepairWay, ReplicaFault, ServerList,
+    ClusterStatus, DamagedChunk, ExamineChunk, FileInfo, RepairChunk, RepairWay, ReplicaFault, ServerList,
 };
 use dfs_proto::control::{HeldReplica, HeldState};
 use dfs_proto::ids::{ChunkId, ServerNum};
@@ -71,9 +71,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         );
     }
     println!("{shown}:");
-    steps
-        .iter()
-        .for_each(|step| println!("  {}\n    {}", printable(&describe(&step.loss)), describe_effect(step)));
+    for step in &steps {
+        println!("  {}\n    {}", printable(&describe(&step.loss)), describe_effect(step));
+    }
     println!(
         "This permanently discards that data and any unsynced writes to it, also in snapshots and copies that share \
          it. Remaining replicas stay on disk but are never used again. If a server that is down may return, wait for it instead."
@@ -85,14 +85,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     // The master may have closed the idle connection during the prompt.
     let conn = target.connection(Some(path))?;
     for step in &steps {
-        let chunk = &step.loss.chunk;
-        let request =
-            RepairChunk { chunk: chunk.chunk, version: chunk.version, config: chunk.config, way: step.way };
-        conn.call(&request).with_context(|| {
-            format!(
-                "cannot discard the damaged data of chunk {} (check `dfs damaged` and retry)",
-                chunk.chunk
-            )
+        let DamagedChunk { chunk, version, config, .. } = step.loss.chunk;
+        conn.call(&RepairChunk { chunk, version, config, way: step.way }).with_context(|| {
+            format!("cannot discard the damaged data of chunk {chunk} (check `dfs damaged` and retry)")
         })?;
     }
     wait_for_recovery(&conn, &steps)?;
@@ -134,30 +129,19 @@ fn lost(conn: &Connection, chunk: ChunkId, stale: Option<ServerNum>) -> anyhow::
 }
 
 fn describe_effect(step: &Step) -> String {
+    let ranges = format_ranges(&step.loss.ranges);
     match step.way {
         RepairWay::Zeros if step.loss.chunk.lost_runs.is_some() => {
-            format!(
-                "the blocks that cannot be decoded become zeros: at most {}; the rest is kept",
-                format_ranges(&step.loss.ranges)
-            )
+            format!("the blocks that cannot be decoded become zeros: at most {ranges}; the rest is kept")
         }
         RepairWay::Zeros => {
             let stale = step.loss.chunk.stale.iter().flatten().next();
-            let hint =
-                stale.map(|server| format!("; `--from-stale {server}` may give its older data instead"));
-            format!(
-                "the whole chunk becomes zeros: {}{}",
-                format_ranges(&step.loss.ranges),
-                hint.unwrap_or_default()
-            )
+            let hint = stale.map(|num| format!("; `--from-stale {num}` may give its older data instead"));
+            format!("the whole chunk becomes zeros: {ranges}{}", hint.unwrap_or_default())
         }
         RepairWay::Acknowledge => "the data is kept".to_owned(),
-        RepairWay::BadBlocks => {
-            format!("the corrupt blocks become zeros: {}; the rest is kept", format_ranges(&step.loss.ranges))
-        }
-        RepairWay::Stale(server) => {
-            format!("reverts to the stale replica on {server}: {}", format_ranges(&step.loss.ranges))
-        }
+        RepairWay::BadBlocks => format!("the corrupt blocks become zeros: {ranges}; the rest is kept"),
+        RepairWay::Stale(server) => format!("reverts to the stale replica on {server}: {ranges}"),
     }
 }
 
@@ -166,36 +150,27 @@ fn server_of(conn: &Connection, text: &str) -> anyhow::Result<ServerNum> {
     let named =
         |name: &str, num: ServerNum| name == text || num.to_string() == text || num.0.to_string() == text;
     // A server that no longer exists may have had the same name.
-    let found = servers
-        .iter()
-        .filter(|server| named(&server.name, server.addr.num))
-        .max_by_key(|server| (server.up, server.addr.num));
+    let matching = servers.iter().filter(|server| named(&server.name, server.addr.num));
+    let found = matching.max_by_key(|server| (server.up, server.addr.num));
     found.map(|server| server.addr.num).ok_or_else(|| anyhow!("no server {text:?}; see `dfs server list`"))
-}
-
-fn contains_chunk(losses: &[Loss], chunk: ChunkId) -> bool {
-    losses.iter().any(|loss| loss.chunk.chunk == chunk)
 }
 
 /// Waits until the chunks are available, and their servers no longer report unrecoverable blocks in them.
 fn wait_for_recovery(conn: &Connection, steps: &[Step]) -> anyhow::Result<()> {
     let _waiting = Progress::show("waiting for chunk recovery");
     for step in steps {
-        let chunk = &step.loss.chunk;
-        let served = Deadline::after(RECOVERY_TIMEOUT).poll(|| {
-            let report = conn.call(&FileInfo { ino: chunk.ino, from: chunk.index })?;
-            let found = report.chunks.iter().find(|at| at.chunk == chunk.chunk);
+        let DamagedChunk { chunk, ino, index, version, .. } = step.loss.chunk;
+        let served = Deadline::after(RECOVERY_TIMEOUT).wait_for(|| {
+            let report = conn.call(&FileInfo { ino, from: index })?;
+            let found = report.chunks.iter().find(|at| at.chunk == chunk);
             // The chunk is gone if the file was truncated meanwhile.
-            let served = found.is_none_or(|at| !at.recovering && at.version > chunk.version);
-            let lost = || losses(conn, Some(chunk.ino)).map(|left| contains_chunk(&left, chunk.chunk));
-            Ok((served && !lost()?).then_some(()))
+            let served = found.is_none_or(|at| !at.recovering && at.version > version);
+            Ok(served && losses(conn, Some(ino))?.iter().all(|loss| loss.chunk.chunk != chunk))
         })?;
-        if served.is_none() {
-            bail!(
-                "chunk {} was discarded but is not available yet; check `dfs file show` and `dfs damaged`",
-                chunk.chunk
-            );
-        }
+        ensure!(
+            served,
+            "chunk {chunk} was discarded but is not available yet; check `dfs file show` and `dfs damaged`"
+        );
     }
     Ok(())
 }

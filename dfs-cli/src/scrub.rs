@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::ensure;
 use clap::Subcommand;
 use dfs_manage::progress::Progress;
-use dfs_proto::admin::{ScrubNow, ScrubReports, ScrubStatus, ServerList, ServerScrub};
-use dfs_proto::control::DiskScrub;
+use dfs_proto::admin::{ScrubNow, ScrubReports, ScrubStatus, ServerScrub};
+use dfs_proto::control::{DiskScrub, ScrubReport};
 use dfs_proto::ids::{DiskId, ServerNum};
 
 use crate::clock::Stopwatch;
@@ -48,26 +48,7 @@ fn status(target: &Target) -> anyhow::Result<()> {
     if target.json {
         return print_json(&reports);
     }
-    let mut table = Table::new(&[
-        "SERVER",
-        "DISK",
-        "PASS",
-        "CHECKED",
-        "READ",
-        "OLDEST CHECK",
-        "CORRUPT",
-        "REPAIRED",
-        "REWRITTEN",
-        "UNREPAIRED",
-        "UNRECOVERABLE",
-        "DIVERGED",
-    ]);
-    for server in &reports.servers {
-        for (at, disk) in server.scrub.disks.iter().enumerate() {
-            table.row(row(server, at, disk));
-        }
-    }
-    table.print();
+    print_disks(&reports.servers);
     let comparison = &reports.comparison;
     let lines = [
         (comparison.uncompared, "Chunks that await their first comparison by content"),
@@ -87,56 +68,51 @@ fn status(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn row(server: &ServerScrub, at: usize, disk: &DiskScrub) -> Vec<(String, Tone)> {
-    let scrub = &server.scrub;
+fn print_disks(servers: &[ServerScrub]) {
+    type Row<'a> = (&'a ServerScrub, usize, &'a DiskScrub);
+    let rows =
+        servers.iter().flat_map(|it| it.scrub.disks.iter().enumerate().map(move |(at, disk)| (it, at, disk)));
     // A server's counters appear in the row of its first disk.
-    let count = |n: u64, bad: Tone| match at {
-        0 => (n.to_string(), if n == 0 { Tone::Plain } else { bad }),
-        _ => (String::new(), Tone::Plain),
+    let counter = |tone, of: fn(&ScrubReport) -> u64| {
+        move |(server, at, _): &Row| match (at, of(&server.scrub)) {
+            (0, count) => (count.to_string(), if count == 0 { Tone::Plain } else { tone }),
+            _ => (String::new(), Tone::Plain),
+        }
     };
-    let pass = match (server.up, disk.hurried, disk.behind) {
+    Table::of(&Vec::from_iter(rows))
+        .plain("SERVER", |(server, ..)| &server.name)
+        .toned("DISK", |(.., disk)| (format!("{:.8}", disk.disk.to_string()), Tone::Faint))
+        .toned("PASS", |(server, _, disk)| pass(server, disk))
+        .plain("CHECKED", |(.., disk)| format!("{} of {}", disk.done, disk.total))
+        .plain("READ", |(.., disk)| bytes(disk.bytes))
+        .plain("OLDEST CHECK", |(.., disk)| match disk.oldest_s {
+            Some(age) => format!("within {}", span(age.saturating_mul(1000))),
+            None => "no full pass".to_owned(),
+        })
+        .toned("CORRUPT", counter(Tone::Bad, |scrub| scrub.found))
+        .toned("REPAIRED", counter(Tone::Good, |scrub| scrub.mended))
+        .toned("REWRITTEN", counter(Tone::Good, |scrub| scrub.rewritten))
+        .toned("UNREPAIRED", counter(Tone::Bad, |scrub| scrub.damaged))
+        .toned("UNRECOVERABLE", counter(Tone::Bad, |scrub| scrub.hopeless))
+        .toned("DIVERGED", counter(Tone::Bad, |scrub| scrub.diverged))
+        .print();
+}
+
+fn pass(server: &ServerScrub, disk: &DiskScrub) -> (String, Tone) {
+    let [elapsed, period] = [disk.elapsed_s, disk.period_s].map(|seconds| span(seconds.saturating_mul(1000)));
+    match (server.up, disk.hurried, disk.behind) {
         (false, ..) => ("not reporting".to_owned(), Tone::Bad),
         (true, true, _) => (format!("{}, forced", disk.passes + 1), Tone::Good),
         (true, false, true) => (format!("{}, behind schedule", disk.passes + 1), Tone::Bad),
-        (true, false, false) => {
-            let period = span(disk.period_s.saturating_mul(1000));
-            (
-                format!("{}, {} of {period}", disk.passes + 1, span(disk.elapsed_s.saturating_mul(1000))),
-                Tone::Plain,
-            )
-        }
-    };
-    let oldest = match disk.oldest_s {
-        Some(age) => (format!("within {}", span(age.saturating_mul(1000))), Tone::Plain),
-        None => ("no full pass".to_owned(), Tone::Plain),
-    };
-    vec![
-        (server.name.clone(), Tone::Plain),
-        (format!("{:.8}", disk.disk.to_string()), Tone::Faint),
-        pass,
-        (format!("{} of {}", disk.done, disk.total), Tone::Plain),
-        (bytes(disk.bytes), Tone::Plain),
-        oldest,
-        count(scrub.found, Tone::Bad),
-        count(scrub.mended, Tone::Good),
-        count(scrub.rewritten, Tone::Good),
-        count(scrub.damaged, Tone::Bad),
-        count(scrub.hopeless, Tone::Bad),
-        count(scrub.diverged, Tone::Bad),
-    ]
+        (true, false, false) => (format!("{}, {elapsed} of {period}", disk.passes + 1), Tone::Plain),
+    }
 }
 
-fn lost_of(server: &ServerScrub) -> Vec<String> {
-    let blocks = &server.scrub.blocks;
-    let mut lines: Vec<String> = blocks
-        .iter()
-        .map(|(chunk, block)| format!("chunk {chunk} block {block} on {}", server.name))
-        .collect();
-    let more = server.scrub.hopeless.saturating_sub(blocks.len() as u64);
-    if more > 0 {
-        lines.push(format!("and {more} more on {}", server.name));
-    }
-    lines
+fn lost_of(ServerScrub { name, scrub, .. }: &ServerScrub) -> impl Iterator<Item = String> {
+    let more = scrub.hopeless.saturating_sub(scrub.blocks.len() as u64);
+    let listed =
+        scrub.blocks.iter().map(move |(chunk, block)| format!("chunk {chunk} block {block} on {name}"));
+    listed.chain((more > 0).then(|| format!("and {more} more on {name}")))
 }
 
 /// Waits until each disk of these servers has completed a pass since `before`.
@@ -164,12 +140,11 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
                 in_progress = true;
                 continue;
             }
-            if !server.up {
-                bail!(
-                    "{} is not reporting; check `dfs server list`, then run `dfs scrub start` again",
-                    server.name
-                );
-            }
+            let name = &server.name;
+            ensure!(
+                server.up,
+                "{name} is not reporting; check `dfs server list`, then run `dfs scrub start` again"
+            );
             for disk in &server.scrub.disks {
                 // A read-only disk is not scrubbed, and so never reports a forced pass.
                 let is_done = disk.passes > before.get(&disk.disk).copied().unwrap_or(0)
@@ -193,10 +168,7 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
 
 fn now(target: &Target, server: Option<&str>, wait: bool) -> anyhow::Result<()> {
     let reports = target.call(&ScrubStatus {}, None)?;
-    let server = match server {
-        Some(text) => Some(server::find(&target.call(&ServerList {}, None)?, text)?.addr.num),
-        None => None,
-    };
+    let server = server.map(|text| server::fetch(target, text)).transpose()?.map(|found| found.addr.num);
     let started = target.call(&ScrubNow { server }, None)?;
     if wait {
         follow(target, &started.servers, &reports)?;

@@ -6,17 +6,15 @@ pub(crate) mod summary;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::{Subcommand, ValueEnum};
 use dfs_daemon::master_options::CaRecovery;
-use dfs_manage::progress::Progress;
-use dfs_proto::admin::{ClusterStatus, OrderReport};
-use dfs_proto::request::Request;
+use dfs_proto::admin::ClusterStatus;
 use dfs_proto::security::{DataPath, Mode, SecurityReport, SetSecurity};
 
 use crate::connect::{Connection, Target};
 use crate::offline::run_master;
-use crate::output::{print_json, say};
+use crate::output::{json_or, print_json, say};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -57,18 +55,15 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<ExitCode
         Command::Begin { data } => begin::run(target, data.as_deref()),
         Command::Finish { force } => finish(target, *force).map(|()| ExitCode::SUCCESS),
         Command::DataPath { protection } => data_path(target, *protection).map(|()| ExitCode::SUCCESS),
-        Command::Recover(step) => run_master(
-            target,
-            Progress::show("reading the metadata"),
-            |_| {},
-            |master| step.pass_to(master.arg("secure")),
-        ),
+        Command::Recover(step) => {
+            run_master(target, "reading the metadata", |master| step.pass_to(master.arg("secure")))
+        }
     }
 }
 
 fn finish(target: &Target, force: bool) -> anyhow::Result<()> {
     let conn = admin_connection(target)?;
-    let notes = order(&conn, &SetSecurity::Finish { force }).context("cannot finish the conversion")?;
+    let notes = conn.order(&SetSecurity::Finish { force }).context("cannot finish the conversion")?;
     if target.json {
         return print_json(&report(&conn)?);
     }
@@ -84,14 +79,10 @@ fn data_path(target: &Target, protection: Option<Protection>) -> anyhow::Result<
             Protection::Encrypt => DataPath::Encrypt,
             Protection::AuthenticateOnly => DataPath::AuthenticateOnly,
         };
-        order(&conn, &SetSecurity::DataPath(wanted)).context("cannot change the data path")?;
+        conn.order(&SetSecurity::DataPath(wanted)).context("cannot change the data path")?;
     }
     let report = report(&conn)?;
-    if target.json {
-        return print_json(&report);
-    }
-    say!("{}", summary::data_path(report.data_path));
-    Ok(())
+    json_or(target.json, &report, || say!("{}", summary::data_path(report.data_path)))
 }
 
 /// Connects to the leader of a cluster that has a CA, and otherwise explains why there are no credentials to manage.
@@ -104,17 +95,6 @@ pub(crate) fn admin_connection(target: &Target) -> anyhow::Result<Connection> {
         );
     }
     Ok(conn)
-}
-
-/// Sends an order, and returns its notes. Fails if it is refused.
-pub(crate) fn order(
-    conn: &Connection,
-    request: &impl Request<Reply = OrderReport>,
-) -> anyhow::Result<Vec<String>> {
-    match conn.call(request)? {
-        OrderReport { refused: Some(why), .. } => bail!(why),
-        OrderReport { refused: None, notes } => Ok(notes),
-    }
 }
 
 pub(crate) fn report(conn: &Connection) -> anyhow::Result<SecurityReport> {

@@ -11,7 +11,6 @@ use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_proto::admin::{RemoveServer, ServerList, ServerReport, ServerReports};
 use dfs_proto::control::{DiskReport, DiskState};
-use dfs_proto::values::{self, BadValue};
 use dfs_proto::words::printable;
 
 use crate::connect::Target;
@@ -46,7 +45,7 @@ pub(crate) enum Command {
         /// Server name or number, as shown by `dfs server list`
         server: String,
         /// End the maintenance automatically after this time, such as 90s or 1h30m
-        #[arg(long = "for", value_name = "TIME", value_parser = parse_span, default_value = "30m")]
+        #[arg(long = "for", value_name = "TIME", value_parser = crate::values::age, default_value = "30m")]
         span: Duration,
         /// Proceed even if some chunks become unreadable or unwritable
         #[arg(long)]
@@ -84,42 +83,36 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         }
         Command::Undrain { server, disk: Some(path) } => disk::undrain(target, server, path),
         Command::Drain { server, disk: None, wait, force } => {
-            let server = find(&target.call(&ServerList {}, None)?, server)?;
+            let server = fetch(target, server)?;
             drain::begin(target, &server, *force)?;
             if *wait { drain::follow(target, &server) } else { Ok(()) }
         }
-        Command::Maintenance { server, span, force, end } => {
-            let server = find(&target.call(&ServerList {}, None)?, server)?;
-            if *end {
-                maintenance::end(target, &server)
-            } else {
-                maintenance::begin(target, &server, *span, *force)
-            }
+        Command::Maintenance { server, end: true, .. } => maintenance::end(target, &fetch(target, server)?),
+        Command::Maintenance { server, span, force, end: false } => {
+            maintenance::begin(target, &fetch(target, server)?, *span, *force)
         }
         Command::Remove { server, force } => remove(target, server, *force),
-        Command::Undrain { server, disk: None } => {
-            let server = find(&target.call(&ServerList {}, None)?, server)?;
-            drain::end(target, &server)
-        }
+        Command::Undrain { server, disk: None } => drain::end(target, &fetch(target, server)?),
     }
 }
 
 fn remove(target: &Target, name: &str, force: bool) -> anyhow::Result<()> {
-    let ServerReport { addr, name, replicas, .. } = find(&target.call(&ServerList {}, None)?, name)?;
+    let ServerReport { addr, name, replicas, .. } = fetch(target, name)?;
     let request = RemoveServer { server: addr.num, force };
-    let report = target.call(&request, None).with_context(|| format!("cannot remove {name}"))?;
-    if let Some(why) = report.refused {
-        bail!("cannot remove {name}: {why}");
-    }
+    target.order(&request).with_context(|| format!("cannot remove {name}"))?;
     if target.json {
-        print_json(&serde_json::json!({ "server": addr.num, "name": name, "replicas": replicas }))?;
-        return Ok(());
+        return print_json(&serde_json::json!({ "server": addr.num, "name": name, "replicas": replicas }));
     }
     println!("{} ({}) was removed", printable(&name), addr.num);
     if replicas > 0 {
         println!("it stays in `dfs server list` while chunks depend on it; replicas to repair: {replicas}");
     }
     Ok(())
+}
+
+/// Asks the master for the report on the server that [`find`] selects.
+pub(crate) fn fetch(target: &Target, text: &str) -> anyhow::Result<ServerReport> {
+    find(&target.call(&ServerList {}, None)?, text)
 }
 
 /// Finds a server by name or number. A name refers to a removed server only if no other server has it.
@@ -143,10 +136,6 @@ pub(crate) fn find(reports: &ServerReports, text: &str) -> anyhow::Result<Server
             bail!("{text:?} matches several servers; use a number: {}", choices.join(", "))
         }
     }
-}
-
-fn parse_span(text: &str) -> Result<Duration, BadValue> {
-    values::duration(text, None)
 }
 
 fn state(server: &ServerReport) -> (String, Tone) {
@@ -188,106 +177,66 @@ fn capacity(server: &ServerReport) -> String {
 fn list(target: &Target) -> anyhow::Result<()> {
     let report = target.call(&ServerList {}, None)?;
     if target.json {
-        print_json(&report)?;
-        return Ok(());
+        return print_json(&report);
     }
-    let mut table = Table::new(&[
-        "NUM",
-        "NAME",
-        "ADDRESS",
-        "STATE",
-        "HEARTBEAT",
-        "REPLICAS",
-        "FREE",
-        "SIZE",
-        "LOAD",
-        "CAPACITY",
-        "DISKS",
-        "LABELS",
-    ]);
-    for server in &report.servers {
-        let free: u64 = server.disks.iter().map(|d| d.free_bytes).sum();
-        let total: u64 = server.disks.iter().map(|d| d.total_bytes).sum();
-        let failed = server.disks.iter().filter(|d| d.failed.is_some()).count();
-        let disks = if failed == 0 {
-            (server.disks.len().to_string(), Tone::Plain)
-        } else {
-            (format!("{} ({failed} failed)", server.disks.len()), Tone::Bad)
-        };
-        let labels: Vec<String> = server.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        table.row(vec![
-            (server.addr.num.to_string(), Tone::Plain),
-            (server.name.clone(), Tone::Plain),
-            (server.addr.tcp.clone(), Tone::Plain),
-            state(server),
-            (
-                server.silent_ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", span(ms))),
-                Tone::Plain,
-            ),
-            (server.replicas.to_string(), Tone::Plain),
-            (bytes(free), Tone::Plain),
-            (bytes(total), Tone::Plain),
-            (utilisation(server.utilisation_permille, server.utilisation_unknown), Tone::Plain),
-            (capacity(server), Tone::Plain),
-            disks,
-            (labels.join(","), Tone::Faint),
-        ]);
-    }
-    table.print();
-    let disks: Vec<(&str, &DiskReport)> = report
-        .servers
-        .iter()
-        .flat_map(|server| server.disks.iter().map(|disk| (&*server.name, disk)))
-        .collect();
+    Table::of(&report.servers)
+        .plain("NUM", |it| it.addr.num)
+        .plain("NAME", |it| &it.name)
+        .plain("ADDRESS", |it| &it.addr.tcp)
+        .toned("STATE", state)
+        .plain("HEARTBEAT", |it| it.silent_ms.map_or("never".to_owned(), |ms| format!("{} ago", span(ms))))
+        .plain("REPLICAS", |it| it.replicas)
+        .plain("FREE", |it| bytes(it.disks.iter().map(|disk| disk.free_bytes).sum()))
+        .plain("SIZE", |it| bytes(it.disks.iter().map(|disk| disk.total_bytes).sum()))
+        .plain("LOAD", |it| utilisation(it.utilisation_permille, it.utilisation_unknown))
+        .plain("CAPACITY", capacity)
+        .toned("DISKS", |it| match it.disks.iter().filter(|disk| disk.failed.is_some()).count() {
+            0 => (it.disks.len().to_string(), Tone::Plain),
+            failed => (format!("{} ({failed} failed)", it.disks.len()), Tone::Bad),
+        })
+        .toned("LABELS", |it| {
+            let labels = it.labels.iter().map(|(key, value)| format!("{key}={value}"));
+            (Vec::from_iter(labels).join(","), Tone::Faint)
+        })
+        .print();
+    let disks =
+        report.servers.iter().flat_map(|server| server.disks.iter().map(|disk| (&*server.name, disk)));
+    let disks = Vec::from_iter(disks);
     if !disks.is_empty() {
         println!();
-        disk_table(&disks).print();
+        print_disks(&disks);
     }
     Ok(())
 }
 
-/// Returns the table of disk health. Scrub results are in `dfs scrub show`.
-fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
-    let mut table = Table::new(&[
-        "SERVER",
-        "DISK",
-        "HEALTH",
-        "ERRORS",
-        "REPLICAS",
-        "FREE",
-        "SIZE",
-        "REFLINKS",
-        "COMPRESSION",
-        "ENCRYPTION",
-    ]);
-    let has = |feature: Option<bool>| {
-        (feature.map_or("unknown", |has| if has { "yes" } else { "no" }).to_owned(), Tone::Plain)
+/// Prints the table of disk health. Scrub results are in `dfs scrub show`.
+fn print_disks(disks: &[(&str, &DiskReport)]) {
+    let has = |feature: Option<bool>| feature.map_or("unknown", |has| if has { "yes" } else { "no" });
+    Table::of(disks)
+        .plain("SERVER", |(server, _)| server)
+        .plain("DISK", |(_, disk)| &disk.path)
+        .toned("HEALTH", |(_, disk)| health(disk))
+        .plain("ERRORS", |(_, disk)| disk.errors)
+        .plain("REPLICAS", |(_, disk)| disk.replicas)
+        .plain("FREE", |(_, disk)| bytes(disk.free_bytes))
+        .plain("SIZE", |(_, disk)| bytes(disk.total_bytes))
+        .plain("REFLINKS", |(_, disk)| has(disk.reflinks))
+        // A release that does not report reflinks does not report compression either.
+        .plain("COMPRESSION", |(_, disk)| has(disk.reflinks.and(Some(disk.compresses))))
+        .plain("ENCRYPTION", |(_, disk)| has(disk.encrypted))
+        .print();
+}
+
+fn health(disk: &DiskReport) -> (String, Tone) {
+    let (text, tone) = match &disk.failed {
+        Some(why) => (format!("failed: {why}"), Tone::Bad),
+        None if disk.state == Some(DiskState::Drained) => ("drained".to_owned(), Tone::Plain),
+        None if disk.stalled => ("not responding".to_owned(), Tone::Bad),
+        None if disk.slow => (format!("slow: {} ms per read", disk.latency_us / 1000), Tone::Bad),
+        None if disk.errors > 0 => ("had errors".to_owned(), Tone::Bad),
+        None => ("good".to_owned(), Tone::Good),
     };
-    for (server, disk) in disks {
-        let health = match &disk.failed {
-            Some(why) => (format!("failed: {why}"), Tone::Bad),
-            None if disk.state == Some(DiskState::Drained) => ("drained".to_owned(), Tone::Plain),
-            None if disk.stalled => ("not responding".to_owned(), Tone::Bad),
-            None if disk.slow => (format!("slow: {} ms per read", disk.latency_us / 1000), Tone::Bad),
-            None if disk.errors > 0 => ("had errors".to_owned(), Tone::Bad),
-            None => ("good".to_owned(), Tone::Good),
-        };
-        let draining = if disk.state == Some(DiskState::Draining) { ", draining" } else { "" };
-        table.row(vec![
-            ((*server).to_owned(), Tone::Plain),
-            (disk.path.clone(), Tone::Plain),
-            (health.0 + draining, health.1),
-            (disk.errors.to_string(), Tone::Plain),
-            (disk.replicas.to_string(), Tone::Plain),
-            (bytes(disk.free_bytes), Tone::Plain),
-            (bytes(disk.total_bytes), Tone::Plain),
-            has(disk.reflinks),
-            // A release that does not report the one does not report the other.
-            has(disk.reflinks.and(Some(disk.compresses))),
-            has(disk.encrypted),
-        ]);
-    }
-    table
+    (text + if disk.state == Some(DiskState::Draining) { ", draining" } else { "" }, tone)
 }
 
 #[cfg(test)]
@@ -338,7 +287,7 @@ mod tests {
 
     #[test]
     fn durations_need_a_unit() {
-        let secs = |text: &str| parse_span(text).map(|span| span.as_secs());
+        let secs = |text: &str| crate::values::age(text).map(|span| span.as_secs());
         assert_eq!(
             (secs("90s"), secs("30m"), secs("2h"), secs("1d")),
             (Ok(90), Ok(1800), Ok(7200), Ok(86_400))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 use clap::Subcommand;
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{EvictSession, SessionList, SessionReport, SessionReports};
@@ -55,21 +55,18 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
         .with_context(|| format!("cannot evict session {session}; it may have ended already"))?;
     let lease = Duration::from_millis(reports.lease_ms);
     let waiting = Progress::show("waiting for the session lease to expire");
-    let ended = Deadline::after(lease + END_WITHIN).poll(|| {
+    let ended = Deadline::after(lease + END_WITHIN).wait_for(|| {
         std::thread::sleep(POLL_INTERVAL);
         let now = target.call(&SessionList {}, None)?;
-        match now.sessions.iter().find(|report| report.session == session) {
-            None => Ok(Some(())),
-            Some(report) if report.evicted => Ok(None),
-            Some(_) => {
-                bail!("the master restarted or failed over before session {session} ended; run the command again")
-            }
-        }
+        let report = now.sessions.iter().find(|report| report.session == session);
+        ensure!(
+            report.is_none_or(|report| report.evicted),
+            "the master restarted or failed over before session {session} ended; run the command again"
+        );
+        Ok(report.is_none())
     })?;
     drop(waiting);
-    if ended.is_none() {
-        bail!("session {session} did not end after its lease expired; check `dfs status`");
-    }
+    ensure!(ended, "session {session} did not end after its lease expired; check `dfs status`");
     say!("session {session} has ended");
     Ok(())
 }
@@ -80,13 +77,12 @@ fn find<'a>(reports: &'a SessionReports, text: &str) -> anyhow::Result<&'a Sessi
         printable(&report.name) == printable(text) || report.session.to_string() == text
     };
     let mut found = reports.sessions.iter().filter(is_named);
-    match (found.next(), found.next()) {
-        (Some(report), None) => Ok(report),
-        (Some(_), Some(_)) => {
-            bail!("several clients are named {text:?}; use a session number from `dfs session list`")
-        }
-        (None, _) => bail!("no session {text:?}; see `dfs session list`"),
-    }
+    let report = found.next().with_context(|| format!("no session {text:?}; see `dfs session list`"))?;
+    ensure!(
+        found.next().is_none(),
+        "several clients are named {text:?}; use a session number from `dfs session list`"
+    );
+    Ok(report)
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
@@ -98,20 +94,15 @@ fn list(target: &Target) -> anyhow::Result<()> {
         say!("no client sessions");
         return Ok(());
     }
-    let mut table =
-        Table::new(&["SESSION", "CLIENT", "STATE", "LAST SEEN", "OPEN FILES", "LOCKS", "VERSION"]);
-    for session in &report.sessions {
-        table.row(vec![
-            (session.session.to_string(), Tone::Plain),
-            (session.name.clone(), Tone::Plain),
-            state(session, report.lease_ms),
-            (format!("{} ago", span(session.silent_ms)), Tone::Plain),
-            (session.open_files.to_string(), Tone::Plain),
-            (session.locks.to_string(), Tone::Plain),
-            (version_of(session).to_owned(), Tone::Plain),
-        ]);
-    }
-    table.print();
+    Table::of(&report.sessions)
+        .plain("SESSION", |it| it.session)
+        .plain("CLIENT", |it| &it.name)
+        .toned("STATE", |it| state(it, report.lease_ms))
+        .plain("LAST SEEN", |it| format!("{} ago", span(it.silent_ms)))
+        .plain("OPEN FILES", |it| it.open_files)
+        .plain("LOCKS", |it| it.locks)
+        .plain("VERSION", version_of)
+        .print();
     Ok(())
 }
 
@@ -122,14 +113,12 @@ pub(crate) fn version_of(session: &SessionReport) -> &str {
 
 /// Formats the state. A disconnected session keeps its locks and grants until its lease expires.
 fn state(session: &SessionReport, lease_ms: u64) -> (String, Tone) {
-    let left = lease_ms.saturating_sub(session.silent_ms);
-    if session.evicted {
-        return (format!("evicted, expires within {}", span(left)), Tone::Bad);
+    let left = span(lease_ms.saturating_sub(session.silent_ms));
+    match (session.evicted, session.connected) {
+        (true, _) => (format!("evicted, expires within {left}"), Tone::Bad),
+        (false, true) => ("connected".to_owned(), Tone::Good),
+        (false, false) => (format!("disconnected, expires within {left}"), Tone::Bad),
     }
-    if session.connected {
-        return ("connected".to_owned(), Tone::Good);
-    }
-    (format!("disconnected, expires within {}", span(left)), Tone::Bad)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{
     CopyingDisks, CreateSnapshot, DeleteSnapshot, ListSnapshots, Pairing, SNAPSHOTS_DIR, Schedule,
-    SetSchedule, SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
+    SetSchedule, SnapshotCreated, SnapshotList, SnapshotReport,
 };
 use dfs_proto::words::{in_words, path_in_words, printable_bytes, shell_word};
 
@@ -161,10 +161,8 @@ fn create(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
         warn(&format!("dfs: an entry named .snapshots hides the snapshots of {}; rename it", dir.name()));
     }
     if target.json {
-        let snapshot = json(&snapshot);
-        return print_json(
-            &serde_json::json!({ "snapshot": snapshot, "unresponsive": unresponsive, "hidden": is_hidden }),
-        );
+        let value = serde_json::json!({ "snapshot": json(&snapshot), "unresponsive": unresponsive, "hidden": is_hidden });
+        return print_json(&value);
     }
     let inodes = counted(snapshot.inodes, "inode", "inodes");
     say!("Created {} ({inodes}, {}).", shown(path_of(&dir.given, name)), bytes(snapshot.bytes));
@@ -211,13 +209,6 @@ fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> 
         let snapshots = Vec::from_iter(snapshots.iter().map(with_used));
         return print_json(&serde_json::json!({ "schedule": schedule, "snapshots": snapshots }));
     }
-    let mut table = Table::new(&["NAME", "KIND", "CREATED", "INODES", "SIZE", "USED", "DIRECTORY"]);
-    for one in &snapshots {
-        let (name, kind, inodes) =
-            (printable_bytes(&one.name), kind(one.kind).to_owned(), one.inodes.to_string());
-        let (size, used) = (bytes(one.bytes), space::cell(one.used_bytes));
-        table.plain_row([name, kind, date(one.created.sec), inodes, size, used, from_root(&one.path)]);
-    }
     if snapshots.is_empty() {
         let word = shell_word(&dir.given);
         say!("{} has no snapshots. Take one with `dfs snapshot create {word} NAME`.", dir.name());
@@ -229,7 +220,15 @@ fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> 
             say!("A directory above it has some; see `dfs snapshot list {}`.", shell_word(above));
         }
     } else {
-        table.print();
+        Table::of(&snapshots)
+            .plain("NAME", |one| printable_bytes(&one.name))
+            .plain("KIND", |one| format!("{:?}", one.kind).to_lowercase())
+            .plain("CREATED", |one| date(one.created.sec))
+            .plain("INODES", |one| one.inodes)
+            .plain("SIZE", |one| bytes(one.bytes))
+            .plain("USED", |one| space::cell(one.used_bytes))
+            .plain("DIRECTORY", |one| from_root(&one.path))
+            .print();
         say!(
             "USED is the file data that removing only that snapshot frees, without replicas. Disks with reflinks free less."
         );
@@ -251,19 +250,16 @@ fn schedule(target: &Target, dir: &Location, args: &ScheduleArgs) -> anyhow::Res
         weekly: args.weekly.unwrap_or(old.schedule.weekly),
         monthly: args.monthly.unwrap_or(old.schedule.monthly),
     };
+    let name = dir.name();
     let set = |ino, name: &str| {
         let result = dir.conn.call_protect(&SetSchedule { dir: ino, schedule });
         result.with_context(|| format!("cannot change the schedule of {name}"))
     };
     if args.off || args.hourly.or(args.daily).or(args.weekly).or(args.monthly).is_some() {
-        set(dir.directory()?, &dir.name())?;
+        set(dir.directory()?, &name)?;
         // A master of 0.5.0 ignores the field.
         let has_monthly = schedule.monthly == 0 || fetch(dir, false, u64::MAX)?.schedule.monthly > 0;
-        ensure!(
-            has_monthly,
-            "the schedule of {} keeps no monthly snapshots; upgrade the masters first",
-            dir.name()
-        );
+        ensure!(has_monthly, "the schedule of {name} keeps no monthly snapshots; upgrade the masters first");
     }
     if args.recursive {
         let mut ended = BTreeSet::from([dir.directory()?]);
@@ -271,10 +267,7 @@ fn schedule(target: &Target, dir: &Location, args: &ScheduleArgs) -> anyhow::Res
             set(one.ino.live(), &from_root(&one.path))?;
         }
         if !target.json {
-            say!(
-                "Removed the schedules of {} and of the directories below it that have snapshots.",
-                dir.name()
-            );
+            say!("Removed the schedules of {name} and of the directories below it that have snapshots.");
             return Ok(());
         }
     }
@@ -300,30 +293,13 @@ fn describe_cost(CopyingDisks { disks, all_disks, chunk_bytes }: CopyingDisks) -
 
 fn describe(dir: &Location, Schedule { hourly, daily, weekly, monthly }: Schedule) -> String {
     let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly"), (monthly, "monthly")];
-    let kept: Vec<_> = periods
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, name)| format!("{count} {name}"))
-        .collect();
+    let counts = periods.iter().filter(|(count, _)| *count > 0);
+    let kept = Vec::from_iter(counts.map(|(count, period)| format!("{count} {period}")));
+    let (name, word) = (dir.name(), shell_word(&dir.given));
     if kept.is_empty() {
-        let word = shell_word(&dir.given);
-        return format!(
-            "{} has no schedule. Set one with `dfs snapshot schedule {word} --daily 7`.",
-            dir.name()
-        );
+        return format!("{name} has no schedule. Set one with `dfs snapshot schedule {word} --daily 7`.");
     }
-    format!("The schedule of {} keeps {}.", dir.name(), kept.join(", "))
-}
-
-fn kind(kind: SnapshotKind) -> &'static str {
-    match kind {
-        SnapshotKind::Manual => "manual",
-        SnapshotKind::Hourly => "hourly",
-        SnapshotKind::Daily => "daily",
-        SnapshotKind::Weekly => "weekly",
-        SnapshotKind::Monthly => "monthly",
-        SnapshotKind::Temporary => "temporary",
-    }
+    format!("The schedule of {name} keeps {}.", kept.join(", "))
 }
 
 fn json(snapshot: &SnapshotReport) -> serde_json::Value {

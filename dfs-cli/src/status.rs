@@ -6,236 +6,178 @@ pub(crate) mod resources;
 pub(crate) mod storage;
 
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
-use dfs_proto::group::{GroupReport, MasterUsage};
+use dfs_proto::group::GroupReport;
 use dfs_proto::units::RESERVE_PARTS;
 
 use crate::connect::Target;
 use crate::master::health;
-use crate::output::{Tone, bytes, counted, pairs, print_json, span};
+use crate::output::{Pairs, Tone, bytes, counted, print_json, span};
 use crate::secure::summary::{Statement, statements};
 
 /// Prints the status. A degraded cluster is not an error.
-#[expect(clippy::too_many_lines, reason = "one line of the page after the other")]
 pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     let report = target.call(&ClusterStatus {}, None)?;
     if target.json {
-        print_json(&report)?;
-        return Ok(());
+        return print_json(&report);
     }
-    let count = |n: u64| (n.to_string(), if n == 0 { Tone::Plain } else { Tone::Bad });
-    let (below, below_tone) = match (report.chunks_below_goal, report.replicas_away) {
-        (below, 0) => count(below),
+    let mut page = Pairs::default();
+    masters(&report, &mut page);
+    capacity(&report, &mut page);
+    chunks(&report, &mut page);
+    data(&report, &mut page);
+    repairs(&report, &mut page);
+    if report.servers_waiting > 0 {
+        // Omit the space and redundancy lines, which would count the servers that wait to register as lost.
+        let omitted = ["  mirrors", "space", "  below goal", "  unavailable", "redundancy"];
+        page.0.retain(|(label, ..)| !omitted.contains(label));
+    }
+    page.print();
+    Ok(())
+}
+
+fn add_statements(statements: Vec<Statement>, page: &mut Pairs) {
+    for Statement { label, text, remedy } in statements {
+        match remedy {
+            Some(remedy) => page.toned(label, format!("{text}; {remedy}"), Tone::Bad),
+            None => page.plain(label, text),
+        }
+    }
+}
+
+fn masters(report: &ClusterReport, page: &mut Pairs) {
+    page.plain("cluster", format!("{} generation {}", report.cluster, report.generation));
+    page.plain("master", format!("{} up {}, term {}", report.version, span(report.uptime_ms), report.term));
+    report.group.iter().for_each(|members| group(members, page));
+    for master in &report.master_resources {
+        let shortages = master.resources.shortages();
+        let warnings: String = shortages.iter().map(|shortage| format!("; {}", shortage.text())).collect();
+        let text = format!("{}: {}{warnings}", master.name, resources::describe(&master.resources));
+        page.toned("  resources", text, Tone::bad_if(!shortages.is_empty()));
+    }
+    add_statements(statements(&report.security), page);
+    match &report.hold {
+        Some(why) => page.toned("hold", format!("{why}; run `dfs recover`"), Tone::Bad),
+        None => page.plain("hold", "no"),
+    }
+    let (last, durable, checkpoint) = (report.last_index, report.durable_index, report.snapshot_index);
+    page.plain("log", format!("record {last}, synced to {durable}, checkpoint at {checkpoint}"));
+    page.0.push(log_mirrors(&report.copies));
+}
+
+fn group(report: &GroupReport, page: &mut Pairs) {
+    let faults = report.masters.iter().filter_map(|member| Some((member, health::fault(member)?)));
+    let faults: Vec<_> = faults.map(|(member, fault)| format!("{} {fault}", health::label(member))).collect();
+    if let Some(leader) = health::leader(report) {
+        page.plain("  leader", format!("{} at {}", health::label(leader), leader.address));
+    }
+    page.toned("  group", health::summary(report), if faults.is_empty() { Tone::Good } else { Tone::Bad });
+    faults.iter().for_each(|fault| page.toned("  member", fault, Tone::Bad));
+    if report.election_backoff_ms > 0 {
+        let timeout = span(report.election_timeout_ms);
+        let text = format!("timeout raised to {timeout} after failed terms; check the masters for overload");
+        page.toned("  elections", text, Tone::Bad);
+    }
+    if let learners @ 1.. = report.masters.len() - report.voters().count() {
+        page.plain("  learners", learners);
+    }
+}
+
+fn capacity(report: &ClusterReport, page: &mut Pairs) {
+    let ClusterReport { servers_up: up, servers_known: known, servers_waiting: waiting, .. } = *report;
+    let mut text = format!("{up} of {known} up");
+    if waiting > 0 {
+        text.push_str(&format!(", {waiting} waiting for the hold to end"));
+    }
+    page.toned("servers", text, if up.saturating_add(waiting) == known { Tone::Good } else { Tone::Bad });
+    let (free, total) = (report.free_bytes, report.total_bytes);
+    let used = total.saturating_sub(free);
+    let [used, free, total, reserve] = [used, free, total, used.min(total / RESERVE_PARTS)].map(bytes);
+    let text =
+        format!("{used} used, {free} free of {total} (physical; {reserve} of the used space is a reserve)");
+    page.plain("space", text);
+    page.plain("files", format!("{} inodes, {} mounts", report.inodes, report.sessions));
+}
+
+fn chunks(report: &ClusterReport, page: &mut Pairs) {
+    let size = bytes(u64::from(report.chunk_size.bytes()));
+    let mut text = format!("{} (up to {size} each), goal {} replicas", report.chunks, report.goal);
+    if let (own @ 1.., highest) = (report.goals_own, report.goal_highest) {
+        text.push_str(&format!(" ({own} files and directories have their own; the highest is {highest})"));
+    }
+    page.plain("chunks", text);
+    let problem = |page: &mut Pairs, label, count: u64| page.toned(label, count, Tone::bad_if(count > 0));
+    match (report.chunks_below_goal, report.replicas_away) {
+        (below, 0) => problem(page, "  below goal", below),
         // The count lags a server's loss by a few seconds.
         (below, offline) => {
-            (format!("{below} so far; {offline} replicas are on servers that are down"), Tone::Bad)
+            let text = format!("{below} so far; {offline} replicas are on servers that are down");
+            page.toned("  below goal", text, Tone::Bad);
         }
-    };
-    let (recovering, recovering_tone) = count(report.chunks_recovering);
-    let (diverged, diverged_tone) = count(report.replicas_diverged);
-    let (gone, gone_tone) = count(report.chunks_unavailable);
-    let (mut unknown, unknown_tone) = count(report.replicas_unknown);
-    if report.replicas_unknown > 0 {
-        unknown.push_str("; see `dfs recover --list-unknown`");
     }
+    problem(page, "  recovering", report.chunks_recovering);
+    page.plain("  not finalized", report.chunks_open);
+    problem(page, "  diverged replicas", report.replicas_diverged);
+    problem(page, "  unavailable", report.chunks_unavailable);
+    let unknown = report.replicas_unknown;
+    let hint = if unknown > 0 { "; see `dfs recover --list-unknown`" } else { "" };
+    page.toned("  unknown replicas", format!("{unknown}{hint}"), Tone::bad_if(unknown > 0));
+    crate::conflict::describe_comparison(&report.comparison, report.chunks, page);
+}
 
-    let used = report.total_bytes.saturating_sub(report.free_bytes);
-    let mut lines = vec![
-        ("cluster", format!("{} generation {}", report.cluster, report.generation), Tone::Plain),
-        (
-            "master",
-            format!("{} up {}, term {}", report.version, span(report.uptime_ms), report.term),
-            Tone::Plain,
-        ),
-        (
-            "hold",
-            report.hold.as_ref().map_or_else(|| "no".into(), |why| format!("{why}; run `dfs recover`")),
-            if report.hold.is_some() { Tone::Bad } else { Tone::Plain },
-        ),
-        (
-            "log",
-            format!(
-                "record {}, synced to {}, checkpoint at {}",
-                report.last_index, report.durable_index, report.snapshot_index
-            ),
-            Tone::Plain,
-        ),
-        log_mirrors(&report.copies),
-        servers(&report),
-        (
-            "space",
-            format!(
-                "{} used, {} free of {} (physical; {} of the used space is a reserve)",
-                bytes(used),
-                bytes(report.free_bytes),
-                bytes(report.total_bytes),
-                bytes(used.min(report.total_bytes / RESERVE_PARTS))
-            ),
-            Tone::Plain,
-        ),
-        ("files", format!("{} inodes, {} mounts", report.inodes, report.sessions), Tone::Plain),
-        (
-            "chunks",
-            format!(
-                "{} (up to {} each), goal {} replicas{}",
-                report.chunks,
-                bytes(u64::from(report.chunk_size.bytes())),
-                report.goal,
-                own_goals(report.goals_own, report.goal_highest)
-            ),
-            Tone::Plain,
-        ),
-        ("  below goal", below, below_tone),
-        ("  recovering", recovering, recovering_tone),
-        ("  not finalized", report.chunks_open.to_string(), Tone::Plain),
-        ("  diverged replicas", diverged, diverged_tone),
-        ("  unavailable", gone, gone_tone),
-        ("  unknown replicas", unknown, unknown_tone),
-    ];
-    lines.splice(2..2, statements(&report.security).into_iter().map(line_of));
-    lines.splice(2..2, report.master_resources.iter().map(master_line));
-    lines.splice(2..2, report.group.iter().flat_map(group));
-    lines.extend(crate::conflict::status_lines(&report.comparison, report.chunks));
-    lines.extend(data_usage(&report));
-    lines.extend(disks::statements(&report.disks).into_iter().map(line_of));
-    lines.extend(storage::statements(&report.storage).into_iter().map(line_of));
+fn data(report: &ClusterReport, page: &mut Pairs) {
+    let data = report.data;
+    let (stored, replicated) = (bytes(data.stored_bytes), bytes(data.replica_bytes));
+    let counted = format!("{stored} of file data, {replicated} with replicas (logical)");
+    page.plain("stored", if data.is_counting { "being counted" } else { &counted });
+    let mut text = format!("{} chunks, {} with replicas", data.deleting_chunks, bytes(data.deleting_bytes));
+    if data.deleting_unsized > 0 {
+        text.push_str(&format!(", plus {} replicas of unknown size", data.deleting_unsized));
+    }
+    page.plain("awaiting deletion", text);
+    add_statements(disks::statements(&report.disks), page);
+    add_statements(storage::statements(&report.storage), page);
     if report.deletions_held > 0 {
         let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
-        lines.push(("  deferred", text, Tone::Bad));
+        page.toned("  deferred", text, Tone::Bad);
     }
-    lines.extend(protection::statements(&report.protection).into_iter().map(line_of));
+    add_statements(protection::statements(&report.protection), page);
+}
+
+/// Adds the lines about damage, repair, rebalancing, slow disks and maintenance.
+fn repairs(report: &ClusterReport, page: &mut Pairs) {
     if report.blocks_damaged > 0 {
         let lost = match report.blocks_hopeless {
             0 => "being repaired".to_owned(),
             lost => format!("{lost} unrecoverable"),
         };
         let text = format!("{} blocks, {lost}; see `dfs scrub show`", report.blocks_damaged);
-        lines.push(("damaged", text, Tone::Bad));
+        page.toned("damaged", text, Tone::Bad);
     }
-    if report.replicas_failed_total > 0 {
-        let (now, total) = (report.replicas_failed, report.replicas_failed_total);
+    if let (now, total @ 1..) = (report.replicas_failed, report.replicas_failed_total) {
         let text = format!("{now} awaiting repair, {total} since the leader started; see `dfs events`");
-        lines.push(("failed replicas", text, if now > 0 { Tone::Bad } else { Tone::Plain }));
+        page.toned("failed replicas", text, Tone::bad_if(now > 0));
     }
-    lines.extend(disk_work(&report));
+    if let Some(repair) = report.repair {
+        let time = repair.left_ms.map(|ms| format!("about {} to go", span(ms.max(1000))));
+        let time = time.as_deref().unwrap_or("no progress yet");
+        page.plain("repair", format!("{} replicas left, {time}", repair.left));
+    }
+    if report.moving > 0 {
+        page.plain("rebalancing", format!("{} replicas are moving to emptier servers", report.moving));
+    }
+    if report.disks_slow > 0 {
+        page.toned("slow disks", format!("{}; see `dfs server list`", report.disks_slow), Tone::Bad);
+    }
     for entry in &report.maintained {
         let up = if entry.up { "up" } else { "down" };
-        lines.push((
-            "maintenance",
-            format!("{} ({up}), {} left", entry.server, span(entry.left_ms)),
-            Tone::Plain,
-        ));
+        page.plain("maintenance", format!("{} ({up}), {} left", entry.server, span(entry.left_ms)));
     }
-    if report.servers_waiting > 0 {
-        // Omit the space and redundancy lines, which would count the servers that wait to register as lost.
-        lines.retain(|(label, ..)| {
-            !["  mirrors", "space", "  below goal", "  unavailable", "redundancy"].contains(label)
-        });
-    }
-    pairs(&lines);
-    Ok(())
-}
-
-fn line_of(Statement { label, text, remedy }: Statement) -> (&'static str, String, Tone) {
-    match remedy {
-        Some(remedy) => (label, format!("{text}; {remedy}"), Tone::Bad),
-        None => (label, text, Tone::Plain),
-    }
-}
-
-fn master_line(master: &MasterUsage) -> (&'static str, String, Tone) {
-    let shortages = master.resources.shortages();
-    let warnings: String = shortages.iter().map(|shortage| format!("; {}", shortage.text())).collect();
-    let text = format!("{}: {}{warnings}", master.name, resources::describe(&master.resources));
-    ("  resources", text, if shortages.is_empty() { Tone::Plain } else { Tone::Bad })
-}
-
-/// Returns the lines that follow the leader's own.
-fn group(report: &GroupReport) -> Vec<(&'static str, String, Tone)> {
-    let faults = report.masters.iter().filter_map(|member| Some((member, health::fault(member)?)));
-    let faults: Vec<_> = faults.map(|(member, fault)| format!("{} {fault}", health::label(member))).collect();
-    let mut lines = Vec::new();
-    if let Some(leader) = health::leader(report) {
-        lines.push(("  leader", format!("{} at {}", health::label(leader), leader.address), Tone::Plain));
-    }
-    lines.push(("  group", health::summary(report), if faults.is_empty() { Tone::Good } else { Tone::Bad }));
-    lines.extend(faults.into_iter().map(|fault| ("  member", fault, Tone::Bad)));
-    if report.election_backoff_ms > 0 {
-        let text = format!(
-            "timeout raised to {} after failed terms; check the masters for overload",
-            span(report.election_timeout_ms)
-        );
-        lines.push(("  elections", text, Tone::Bad));
-    }
-    let learners = report.masters.len() - report.voters().count();
-    if learners > 0 {
-        lines.push(("  learners", learners.to_string(), Tone::Plain));
-    }
-    lines
-}
-
-fn servers(report: &ClusterReport) -> (&'static str, String, Tone) {
-    let ClusterReport { servers_up: up, servers_known: known, servers_waiting: waiting, .. } = *report;
-    let mut text = format!("{up} of {known} up");
-    if waiting > 0 {
-        text.push_str(&format!(", {waiting} waiting for the hold to end"));
-    }
-    ("servers", text, if up.saturating_add(waiting) == known { Tone::Good } else { Tone::Bad })
-}
-
-fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
-    let data = report.data;
-    let stored = match data.is_counting {
-        true => "being counted".to_owned(),
-        false => {
-            format!(
-                "{} of file data, {} with replicas (logical)",
-                bytes(data.stored_bytes),
-                bytes(data.replica_bytes)
-            )
-        }
-    };
-    let mut deleting =
-        format!("{} chunks, {} with replicas", data.deleting_chunks, bytes(data.deleting_bytes));
-    if data.deleting_unsized > 0 {
-        deleting.push_str(&format!(", plus {} replicas of unknown size", data.deleting_unsized));
-    }
-    vec![("stored", stored, Tone::Plain), ("awaiting deletion", deleting, Tone::Plain)]
 }
 
 /// The most lagging mirrors that are named, so that the status fits on a page.
 const NAMED: usize = 3;
 /// A mirror that lags for longer is highlighted.
 const BEHIND_MS: u64 = 60_000;
-
-/// Returns the lines about repair, rebalancing and slow disks.
-fn disk_work(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
-    let mut lines = Vec::new();
-    if let Some(repair) = report.repair {
-        let time = repair
-            .left_ms
-            .map_or_else(|| "no progress yet".to_owned(), |ms| format!("about {} to go", span(ms.max(1000))));
-        lines.push(("repair", format!("{} replicas left, {time}", repair.left), Tone::Plain));
-    }
-    if report.moving > 0 {
-        lines.push((
-            "rebalancing",
-            format!("{} replicas are moving to emptier servers", report.moving),
-            Tone::Plain,
-        ));
-    }
-    if report.disks_slow > 0 {
-        lines.push(("slow disks", format!("{}; see `dfs server list`", report.disks_slow), Tone::Bad));
-    }
-    lines
-}
-
-/// Describes the goals that override the cluster's.
-fn own_goals(count: u64, highest: u8) -> String {
-    match count {
-        0 => String::new(),
-        _ => format!(" ({count} files and directories have their own; the highest is {highest})"),
-    }
-}
 
 /// Returns the line on the log mirrors. Those that lag most come first.
 fn log_mirrors(copies: &[LogCopy]) -> (&'static str, String, Tone) {
@@ -265,8 +207,7 @@ fn log_mirrors(copies: &[LogCopy]) -> (&'static str, String, Tone) {
         text.push_str(&format!("; {} more, see --json", lagging.len() - NAMED));
     }
     let bad = |mirror: &&LogCopy| mirror.trouble.is_some() || mirror.whole_ms.is_none_or(|ms| ms > BEHIND_MS);
-    let tone = if lagging.iter().any(bad) { Tone::Bad } else { Tone::Plain };
-    ("  mirrors", text, tone)
+    ("  mirrors", text, Tone::bad_if(lagging.iter().any(bad)))
 }
 
 #[cfg(test)]

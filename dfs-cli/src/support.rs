@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, ensure};
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
@@ -74,12 +74,8 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     // The archive is private, because it has file and host names.
     let out = File::options().write(true).create_new(true).mode(0o600).open(&to);
     let out = out.with_context(|| shown(&to))?;
-    let result = gather(target, args, &name, out);
-    if result.is_err() {
-        // A partial archive is useless, and would block the name for the next attempt.
-        let _ = fs::remove_file(&to);
-    }
-    let bundle = result?;
+    // A partial archive is useless, and would block the name for the next attempt.
+    let bundle = gather(target, args, &name, out).inspect_err(|_| _ = fs::remove_file(&to))?;
     let size = fs::metadata(&to)?.len();
     say!("{}: {} files, {}", shown(&to), bundle.files, bytes(size));
     say!(
@@ -102,15 +98,13 @@ fn gather(target: &Target, args: &Args, name: &str, out: File) -> anyhow::Result
         daemons(&args.etc, &mut bundle);
         machine(&args.since, &mut bundle);
         let missing = bundle.missing.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n");
-        bundle.keep("missing.txt", missing.as_bytes());
+        bundle.bytes("missing.txt", Ok(missing));
     }
     let tar =
         Command::new("tar").args(["-cz", "-f", "-", "-C"]).arg(temp.path()).arg(name).stdout(out).status();
-    match tar {
-        Ok(ended) if ended.success() => Ok(bundle),
-        Ok(ended) => bail!("tar: {ended}"),
-        Err(error) => bail!("tar: {error}"),
-    }
+    let ended = tar.map_err(|error| anyhow!("tar: {error}"))?;
+    ensure!(ended.success(), "tar: {ended}");
+    Ok(bundle)
 }
 
 /// Collects the master's reports.
@@ -118,13 +112,13 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
     let conn = match target.connection(None) {
         Ok(conn) => conn,
         Err(error) => {
-            bundle.keep("security.txt", security(target, None).as_bytes());
+            bundle.bytes("security.txt", Ok(security(target, None)));
             return bundle.missing.push(format!("cluster status: {error:#}"));
         }
     };
     let status = conn.call(&ClusterStatus {});
     let report = status.as_ref().ok().map(|status| status.security.clone());
-    bundle.keep("security.txt", security(target, report.as_ref()).as_bytes());
+    bundle.bytes("security.txt", Ok(security(target, report.as_ref())));
     bundle.json("cluster/status.json", status);
     bundle.call(&conn, "servers", &ServerList {});
     bundle.call(&conn, "sessions", &SessionList {});
@@ -190,24 +184,20 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
         let output = print_config(binary, &file)
             .and_then(|command| bundle.output(&format!("daemons/{name}/options.toml"), command));
         let options = output.and_then(|text| Ok(toml::from_str::<Options>(&String::from_utf8_lossy(&text))?));
-        match options {
-            Ok(Options { admin, data }) => {
-                if let Some(member) = data.map(|data| data.join("member.json")).filter(|file| file.exists()) {
-                    bundle
-                        .bytes(&format!("daemons/{name}/member.json"), fs::read(member).map_err(Into::into));
-                }
-                let Some(admin) = admin.as_deref().or(default_admin).filter(|admin| *admin != "off") else {
-                    continue;
-                };
-                for page in ["metrics", "healthz", "readyz"] {
-                    let fetched = http_get(admin, default_port, page);
-                    bundle.bytes(
-                        &format!("daemons/{name}/{page}.txt"),
-                        fetched.with_context(|| format!("{name} at {admin}")),
-                    );
-                }
+        let Options { admin, data } = match options {
+            Ok(options) => options,
+            Err(error) => {
+                bundle.missing.push(format!("configuration of {name}: {error:#}"));
+                continue;
             }
-            Err(error) => bundle.missing.push(format!("configuration of {name}: {error:#}")),
+        };
+        if let Some(member) = data.map(|data| data.join("member.json")).filter(|file| file.exists()) {
+            bundle.bytes(&format!("daemons/{name}/member.json"), fs::read(member).map_err(Into::into));
+        }
+        let Some(admin) = admin.as_deref().or(default_admin).filter(|it| *it != "off") else { continue };
+        for page in ["metrics", "healthz", "readyz"] {
+            let fetched = http_get(admin, default_port, page).with_context(|| format!("{name} at {admin}"));
+            bundle.bytes(&format!("daemons/{name}/{page}.txt"), fetched);
         }
     }
 }
@@ -258,36 +248,25 @@ fn machine(since: &str, bundle: &mut Bundle) {
 }
 
 impl Bundle {
-    fn call<R: Request>(&mut self, conn: &Connection, name: &str, request: &R)
-    where
-        R::Reply: Serialize,
-    {
-        let output = conn.call(request);
-        self.json(&format!("cluster/{name}.json"), output);
+    fn call(&mut self, conn: &Connection, name: &str, request: &impl Request<Reply: Serialize>) {
+        self.json(&format!("cluster/{name}.json"), conn.call(request));
     }
 
     fn json<T: Serialize>(&mut self, file: &str, output: anyhow::Result<T>) {
         self.bytes(file, output.and_then(|output| Ok(serde_json::to_vec_pretty(&output)?)));
     }
 
-    fn bytes(&mut self, file: &str, fetched: anyhow::Result<Vec<u8>>) {
-        match fetched {
-            Ok(bytes) => self.keep(file, &bytes),
-            Err(error) => self.missing.push(format!("{file}: {error:#}")),
-        }
-    }
-
-    fn keep(&mut self, file: &str, bytes: &[u8]) {
-        match self.create(file).and_then(|mut to| Ok(to.write_all(&redact(bytes))?)) {
+    /// Adds a file to the archive, or records why it is missing.
+    fn bytes(&mut self, file: &str, fetched: anyhow::Result<impl AsRef<[u8]>>) {
+        let written = fetched.and_then(|bytes| {
+            let path = self.dir.join(file);
+            fs::create_dir_all(path.parent().unwrap_or(&self.dir))?;
+            Ok(File::create_new(path)?.write_all(&redact(bytes.as_ref()))?)
+        });
+        match written {
             Ok(()) => self.files += 1,
             Err(error) => self.missing.push(format!("{file}: {error:#}")),
         }
-    }
-
-    fn create(&self, file: &str) -> anyhow::Result<File> {
-        let path = self.dir.join(file);
-        fs::create_dir_all(path.parent().unwrap_or(&self.dir))?;
-        Ok(File::create_new(path)?)
     }
 
     /// Runs a program and returns its output. The output is archived even if the program fails.
@@ -302,7 +281,7 @@ impl Bundle {
         let mut output = Vec::new();
         raw.rewind()?;
         raw.read_to_end(&mut output)?;
-        self.keep(file, &output);
+        self.bytes(file, Ok(&output));
         match ended {
             Some(status) if status.success() => Ok(output),
             Some(status) => Err(anyhow!("{status}; its output is in the archive")),

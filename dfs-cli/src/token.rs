@@ -10,8 +10,8 @@ use dfs_proto::security::{ListCredentials, Revoke};
 
 use crate::connect::Target;
 use crate::credentials::{export, parse_id};
-use crate::output::{Table, Tone, date, print_json, say};
-use crate::secure::{admin_connection, order};
+use crate::output::{Table, date, json_or, or_dash, print_json, say};
+use crate::secure::admin_connection;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -32,13 +32,9 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Create(args) => create::run(target, args),
         Command::List => list(target),
         Command::Revoke { id } => {
-            order(&admin_connection(target)?, &Revoke::Token(*id))
-                .with_context(|| format!("cannot revoke token {id}"))?;
-            if target.json {
-                return print_json(&serde_json::json!({ "revoked": id }));
-            }
-            say!("token {id} was revoked");
-            Ok(())
+            let revoked = admin_connection(target)?.order(&Revoke::Token(*id));
+            revoked.with_context(|| format!("cannot revoke token {id}"))?;
+            json_or(target.json, &serde_json::json!({ "revoked": id }), || say!("token {id} was revoked"))
         }
     }
 }
@@ -53,18 +49,13 @@ fn list(target: &Target) -> anyhow::Result<()> {
         say!("no usable tokens");
         return Ok(());
     }
-    let mut table = Table::new(&["ID", "ROLE", "NAME", "EXPORT", "USES LEFT", "EXPIRES"]);
-    for token in tokens {
-        let cells = [
-            token.id.to_string(),
-            token.role.to_string(),
-            token.name.unwrap_or_else(|| "-".to_owned()),
-            export(token.export.as_ref()),
-            token.uses_left.to_string(),
-            date(token.expires_unix_s),
-        ];
-        table.row(cells.map(|cell| (cell, Tone::Plain)).into());
-    }
-    table.print();
+    Table::of(&tokens)
+        .plain("ID", |token| token.id)
+        .plain("ROLE", |token| token.role)
+        .plain("NAME", |token| or_dash(token.name.as_ref()))
+        .plain("EXPORT", |token| export(token.export.as_ref()))
+        .plain("USES LEFT", |token| token.uses_left)
+        .plain("EXPIRES", |token| date(token.expires_unix_s))
+        .print();
     Ok(())
 }

@@ -97,9 +97,7 @@ fn show(update: &Update) {
     println!();
     let mut table =
         Table::new(&["SERVER", "BUSY", "IN", "OUT", "REQUESTS", "P50 LATENCY", "P99 LATENCY", "QUEUE"]);
-    for server in &update.servers {
-        table.row(row(server));
-    }
+    update.servers.iter().for_each(|server| table.row(row(server)));
     table.print();
     println!();
     activity::print(&update.users);
@@ -114,7 +112,7 @@ fn row(server: &ServerReport) -> Vec<(String, Tone)> {
     }
     let Traffic { bytes_in_per_s, bytes_out_per_s, requests_per_s, service_p50_us, service_p99_us } =
         server.traffic;
-    let busy = if server.utilisation_permille > BUSY_PERMILLE { Tone::Bad } else { Tone::Plain };
+    let busy = Tone::bad_if(server.utilisation_permille > BUSY_PERMILLE);
     vec![
         (server.name.clone(), Tone::Plain),
         (utilisation(server.utilisation_permille, server.utilisation_unknown), busy),

@@ -6,7 +6,6 @@ mod restore;
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
@@ -16,7 +15,7 @@ use dfs_proto::protect::{PurgeTrash, SetTrash, TRASH_BATCH};
 use self::entries::{Listing, Retention};
 use crate::connect::Target;
 use crate::location::{Location, Resolver};
-use crate::output::{confirm, counted, print_json, say};
+use crate::output::{confirm, counted, json_or, say};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -54,16 +53,11 @@ fn keep(text: &str) -> anyhow::Result<Keep> {
         "off" | "0" => Ok(Keep(Some(0))),
         "inherit" => Ok(Keep(None)),
         _ => {
-            let keep = age(text)?;
+            let keep = crate::values::age(text)?;
             ensure!(keep.subsec_nanos() == 0, "use whole seconds, such as 90s or 7d");
             Ok(Keep(Some(keep.as_secs())))
         }
     }
-}
-
-/// Parses a duration that must have a unit.
-fn age(text: &str) -> anyhow::Result<Duration> {
-    Ok(dfs_proto::values::duration(text, None)?)
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
@@ -79,11 +73,7 @@ fn set(target: &Target, dir: &Location, keep: Keep) -> anyhow::Result<()> {
     let set = dir.conn.call_protect(&SetTrash { dir: dir.directory()?, keep_s: keep.0 });
     set.with_context(|| format!("cannot set the retention of {}", dir.name()))?;
     let retention = Retention::fetch(dir)?;
-    if target.json {
-        return print_json(&retention);
-    }
-    say!("{}", retention.describe(dir));
-    Ok(())
+    json_or(target.json, &retention, || say!("{}", retention.describe(dir)))
 }
 
 fn purge(target: &Target, location: &Location, yes: bool) -> anyhow::Result<()> {
@@ -101,9 +91,6 @@ fn purge(target: &Target, location: &Location, yes: bool) -> anyhow::Result<()> 
         purged.with_context(|| format!("cannot purge the trash of {path}"))?;
     }
     drop(progress);
-    if target.json {
-        return print_json(&serde_json::json!({ "purged": items.len() }));
-    }
-    say!("Purged {count} at or below {path}.");
-    Ok(())
+    let value = serde_json::json!({ "purged": items.len() });
+    json_or(target.json, &value, || say!("Purged {count} at or below {path}."))
 }

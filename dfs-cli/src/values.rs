@@ -8,6 +8,11 @@ pub(crate) use dfs_manage::storage::age as duration;
 use dfs_proto::security::CREDENTIAL_NAME_MAX;
 use dfs_proto::values::{self, BadValue};
 
+/// Parses a duration that must have a unit.
+pub(crate) fn age(text: &str) -> Result<Duration, BadValue> {
+    values::duration(text, None)
+}
+
 /// Parses a duration. A bare number is seconds.
 pub(crate) fn seconds(text: &str) -> Result<Duration, BadValue> {
     values::duration(text, Some(Duration::from_secs(1)))
@@ -47,14 +52,12 @@ pub(crate) fn credential_name(text: &str) -> anyhow::Result<String> {
 
 /// Converts an age such as `2h` for `journalctl --since`. Dates and journalctl's own words pass through.
 pub(crate) fn journal_time(text: &str) -> Result<String, BadValue> {
-    let is_native = text.contains(['-', '+', ':', '@'])
-        || ["now", "today", "yesterday", "tomorrow", "epoch", "ago", "left"]
-            .iter()
-            .any(|word| text.contains(word));
+    let words = ["now", "today", "yesterday", "tomorrow", "epoch", "ago", "left"];
+    let is_native = text.contains(['-', '+', ':', '@']) || words.iter().any(|word| text.contains(word));
     if is_native {
         return Ok(text.to_owned());
     }
-    values::duration(text, None).map(|age| format!("-{}s", age.as_secs()))
+    age(text).map(|age| format!("-{}s", age.as_secs()))
 }
 
 /// A limit, or `none`.

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use self::files::{Listed, Reported};
 use crate::clock::Deadline;
-use crate::output::{bytes, counted, print_json, say};
+use crate::output::{bytes, counted, json_or, say};
 use crate::{cache, values};
 
 const FETCH_PASSES: usize = 3;
@@ -92,11 +92,7 @@ pub(crate) fn run(args: &Args, json: bool) -> anyhow::Result<()> {
         Action::Fetch => totals = fetch(args, (&listed, &failures), &status, totals)?,
     }
     (totals.failures, totals.skipped) = (failures.print(), skipped.print());
-    if json {
-        print_json(&totals)?
-    } else {
-        print(&totals, action)
-    }
+    json_or(json, &totals, || print(&totals, action))?;
     check(&totals, action, cache::status(mount)?.problem)
 }
 
@@ -108,12 +104,10 @@ fn fetch(
     before: Totals,
 ) -> anyhow::Result<Totals> {
     let mut now = before;
-    let needed = now.cached_bytes + now.missing_bytes;
-    let needed = if needed > status.capacity_bytes {
-        needed.min(listed.iter().map(Listed::allocated).sum())
-    } else {
-        needed
-    };
+    let mut needed = now.cached_bytes + now.missing_bytes;
+    if needed > status.capacity_bytes {
+        needed = needed.min(listed.iter().map(Listed::allocated).sum());
+    }
     let remedy =
         if status.capacity_bytes < status.limit_bytes { "free space on its disk" } else { "raise cachesize" };
     ensure!(
@@ -158,36 +152,25 @@ fn pass(listed: &[Listed], action: Action, jobs: u16, failures: &Reported) -> To
     };
     std::thread::scope(|scope| (0..jobs).for_each(|_| _ = scope.spawn(work)));
     let [cached_bytes, fetched_bytes, missing_bytes, uncacheable_bytes] = sums.into_inner();
-    Totals {
-        files: listed.len() as u64,
-        cached_bytes,
-        fetched_bytes,
-        missing_bytes,
-        uncacheable_bytes,
-        ..Totals::default()
-    }
+    let files = listed.len() as u64;
+    Totals { files, cached_bytes, fetched_bytes, missing_bytes, uncacheable_bytes, ..Totals::default() }
 }
 
 /// Opens a file, unless it was replaced by something that must not get the ioctl.
 fn open(file: &Listed) -> std::io::Result<File> {
     let opened = File::options().read(true).custom_flags(OPEN_FLAGS).open(&file.path)?;
     let metadata = opened.metadata()?;
-    if metadata.is_file() && metadata.dev() == file.device {
-        Ok(opened)
-    } else {
-        Err(std::io::Error::other("it was replaced"))
-    }
+    let is_same = metadata.is_file() && metadata.dev() == file.device;
+    is_same.then_some(opened).ok_or_else(|| std::io::Error::other("it was replaced"))
 }
 
 fn print(totals: &Totals, action: Action) {
     let Totals { cached_bytes, fetched_bytes, missing_bytes, uncacheable_bytes, .. } = *totals;
     let (files, cached) = (counted(totals.files, "file", "files"), bytes(cached_bytes));
+    let all = bytes(cached_bytes + missing_bytes + uncacheable_bytes);
     match action {
         Action::Fetch => say!("{files}: fetched {}; {cached} were already cached", bytes(fetched_bytes)),
-        Action::Check => say!(
-            "{files}: {cached} of {} are cached",
-            bytes(cached_bytes + missing_bytes + uncacheable_bytes)
-        ),
+        Action::Check => say!("{files}: {cached} of {all} are cached"),
         Action::Evict => say!("{files}: evicted {cached}"),
     }
     if action == Action::Evict && uncacheable_bytes > 0 {

@@ -56,13 +56,9 @@ impl Copies {
                 self.chunks.entry(chunk).or_default().add_fragment(of, fragment);
             }
             (None, Some((open_num, digest))) if !examined.is_fragment => {
-                self.chunks.entry(chunk).or_default().replicas.push(Replica {
-                    server,
-                    held,
-                    open_num,
-                    digest,
-                    is_corrupt: !examined.bad.is_empty(),
-                });
+                let replica =
+                    Replica { server, held, open_num, digest, is_corrupt: !examined.bad.is_empty() };
+                self.chunks.entry(chunk).or_default().replicas.push(replica);
             }
             // A corrupt fragment, or a replica on a server that does not report its write epoch.
             (None, _) => return,
@@ -91,24 +87,13 @@ impl Pieces {
     fn add_fragment(&mut self, of: FragmentOf, fragment: AdoptedFragment) {
         let FragmentOf { chunk, open_num, digest, shape, .. } = of;
         let encoding = (open_num, digest, shape, Some(fragment.id.generation()));
-        match self
-            .stripes
-            .iter_mut()
-            .find(|it| (it.open_num, it.digest, it.shape, generation_of(it)) == encoding)
-        {
-            Some(stripe) => stripe.fragments.push(fragment),
-            None => {
-                let fragments = vec![fragment];
-                self.stripes.push(AdoptStripe {
-                    chunk,
-                    open_num,
-                    digest,
-                    shape,
-                    fragments,
-                    allow_older: false,
-                });
-            }
+        let has_encoding =
+            |it: &&mut AdoptStripe| (it.open_num, it.digest, it.shape, generation_of(it)) == encoding;
+        if let Some(stripe) = self.stripes.iter_mut().find(has_encoding) {
+            return stripe.fragments.push(fragment);
         }
+        let fragments = vec![fragment];
+        self.stripes.push(AdoptStripe { chunk, open_num, digest, shape, fragments, allow_older: false });
     }
 
     /// Returns the stripes, the latest generation first, and then the newest replicas.
@@ -133,13 +118,7 @@ impl Pieces {
         members().find(|it| allow_corrupt || !it.is_corrupt)?;
         let version = members().map(|it| it.held.version).max()?;
         let digest = digest.filter(|_| members().all(|it| it.digest == digest));
-        Some(AdoptedReplicas {
-            chunk,
-            version,
-            config,
-            open_num,
-            digest,
-            servers: members().map(|it| it.server).collect(),
-        })
+        let servers = members().map(|it| it.server).collect();
+        Some(AdoptedReplicas { chunk, version, config, open_num, digest, servers })
     }
 }

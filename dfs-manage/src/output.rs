@@ -18,6 +18,13 @@ pub enum Tone {
     Faint,
 }
 
+impl Tone {
+    /// Highlights a cell if it shows a problem.
+    pub fn bad_if(is_bad: bool) -> Tone {
+        if is_bad { Tone::Bad } else { Tone::Plain }
+    }
+}
+
 /// A table whose columns are as wide as they need to be.
 #[derive(Debug, Default)]
 pub struct Table {
@@ -27,6 +34,11 @@ pub struct Table {
 impl Table {
     pub fn new(head: &[&str]) -> Table {
         Table { rows: vec![head.iter().map(|text| ((*text).to_owned(), Tone::Faint)).collect()] }
+    }
+
+    /// Starts a table with a row for each item.
+    pub fn of<T>(items: &[T]) -> Columns<'_, T> {
+        Columns { items, table: Table { rows: vec![Vec::new(); items.len() + 1] } }
     }
 
     pub fn row(&mut self, cells: Vec<(String, Tone)>) {
@@ -44,26 +56,43 @@ impl Table {
 
     pub fn lines(&self, colour: bool) -> impl Iterator<Item = String> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .filter_map(|row| row.get(column))
-                .map(|(text, _)| text.width())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
+        let width =
+            |column| self.rows.iter().filter_map(|row| Some(row.get::<usize>(column)?.0.width())).max();
+        let widths: Vec<usize> = (0..columns).filter_map(width).collect();
         self.rows.iter().map(move |row| {
             let mut line = String::new();
-            for (at, (text, tone)) in row.iter().enumerate() {
+            for ((text, tone), width) in row.iter().zip(&widths) {
                 line.push_str(&paint(text, *tone, colour));
-                if at + 1 < row.len() {
-                    let pad = widths[at] - text.width() + 2;
-                    line.extend(std::iter::repeat_n(' ', pad));
-                }
+                line.extend(std::iter::repeat_n(' ', width - text.width() + 2));
             }
             line.trim_end().to_owned()
         })
+    }
+}
+
+/// A table that is built column by column, so that each heading stands beside the code for its cells.
+#[derive(Debug)]
+#[must_use]
+pub struct Columns<'a, T> {
+    items: &'a [T],
+    table: Table,
+}
+
+impl<'a, T> Columns<'a, T> {
+    pub fn toned<D: ToString>(mut self, head: &str, mut cell: impl FnMut(&'a T) -> (D, Tone)) -> Self {
+        self.table.rows[0].push((head.to_owned(), Tone::Faint));
+        for (row, (text, tone)) in self.table.rows[1..].iter_mut().zip(self.items.iter().map(&mut cell)) {
+            row.push((printable(&text.to_string()).into_owned(), tone));
+        }
+        self
+    }
+
+    pub fn plain<D: ToString>(self, head: &str, mut cell: impl FnMut(&'a T) -> D) -> Self {
+        self.toned(head, |item| (cell(item), Tone::Plain))
+    }
+
+    pub fn print(self) {
+        self.table.print();
     }
 }
 
@@ -102,9 +131,7 @@ pub fn shown(path: impl AsRef<OsStr>) -> String {
 /// Formats a size in binary units, with about three digits.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut unit = 0;
-    let mut whole = count;
-    let mut tenths = 0;
+    let (mut unit, mut whole, mut tenths) = (0, count, 0);
     while whole >= 1024 && unit + 1 < UNITS.len() {
         tenths = whole % 1024 * 10 / 1024;
         whole /= 1024;

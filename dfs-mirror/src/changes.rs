@@ -6,7 +6,7 @@ use anyhow::Context;
 use dfs_manage::diff::Diff;
 use dfs_manage::output::{date, shown, warn};
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::{MirrorPhase, MirrorState, Naming, Pairing, SnapshotReport};
+use dfs_proto::protect::{Naming, Pairing, SnapshotReport};
 
 use crate::compare::{Comparison, Depth};
 use crate::copy::{PLAN_MAX, Plan};
@@ -51,10 +51,8 @@ impl Changes {
         let is_restored = diff.new.changes().any(|(_, it)| it.differences.is_some_and(|it| it.inode));
         let baseline = (!is_restored).then_some(snapshot.id);
         let roots = async {
-            let (old, mut live) = (
-                Metadata::of_root(&site.fs, snapshot.ino).await?,
-                Metadata::of_root(&site.fs, site.root).await?,
-            );
+            let old = Metadata::of_root(&site.fs, snapshot.ino).await?;
+            let mut live = Metadata::of_root(&site.fs, site.root).await?;
             // The mirror's own work changes these, and each run ends by setting them.
             (live.flags, live.attr.mtime) = (old.flags, old.attr.mtime);
             Ok::<_, Failure>(old.difference(&live))
@@ -67,7 +65,7 @@ impl Changes {
     pub(crate) fn undo(&self, site: &Site, lock: &Lock, snapshot: &SnapshotReport) -> anyhow::Result<bool> {
         // An unfinished run must not continue on a partly restored tree. The restore's last step replaces the state.
         if let Some(state) = site.state()? {
-            site.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))?;
+            site.mark_diverged(state)?;
         }
         // A restore skips immutable entries.
         let entries = self.diff.new.nodes.iter().map(|node| node.entry.attr);
@@ -78,10 +76,9 @@ impl Changes {
             Ok(())
         })?;
         log::info!("step: restoring the target");
-        let total = site
-            .master
-            .restore(snapshot.ino, site.root)
-            .with_context(|| format!("cannot restore snapshot {} of {}", shown_name(snapshot), site.name))?;
+        let restored = site.master.restore(snapshot.ino, site.root);
+        let name = shown_name(snapshot);
+        let total = restored.with_context(|| format!("cannot restore snapshot {name} of {}", site.name))?;
         lock.announce()?;
         Ok(total.skipped == 0)
     }

@@ -66,10 +66,9 @@ impl Site<'_> {
             if self.was_idle_at(dir, &snapshots, choice.newest.id)? {
                 continue;
             }
+            let (name, newest) = (&self.name, shown_name(&choice.newest));
             let why = format!(
-                "{} is inside the target of a mirror, and its snapshot {} may show an unfinished run",
-                self.name,
-                shown_name(&choice.newest)
+                "{name} is inside the target of a mirror, and its snapshot {newest} may show an unfinished run"
             );
             let advice = "when no run is unfinished, take a new snapshot";
             let history = History::read(self, dir, snapshots)?;
@@ -105,19 +104,13 @@ impl Site<'_> {
             );
         };
         let latest = history.snapshots.last().map(|(snapshot, _)| snapshot);
-        let reason = match latest.filter(|latest| latest.id != newest.id) {
-            Some(latest) => Some(format!(
-                "snapshot {} of {name} is from an unfinished run, or is not a copy",
-                shown_name(latest)
-            )),
-            None => history
-                .live
-                .as_ref()
-                .is_some_and(is_unfinished)
-                .then(|| format!("{name} is the target of an unfinished run")),
-        };
-        if let Some(reason) = reason {
-            warn(&format!("dfs: {reason}; using the last complete copy {}", shown_name(&newest)));
+        let used = format!("using the last complete copy {}", shown_name(&newest));
+        if let Some(latest) = latest.filter(|latest| latest.id != newest.id).map(shown_name) {
+            warn(&format!(
+                "dfs: snapshot {latest} of {name} is from an unfinished run, or is not a copy; {used}"
+            ));
+        } else if history.live.as_ref().is_some_and(is_unfinished) {
+            warn(&format!("dfs: {name} is the target of an unfinished run; {used}"));
         }
         let (mut snapshots, mut unfinished) = (Vec::new(), Vec::new());
         for (snapshot, state) in history.snapshots {

@@ -126,9 +126,8 @@ impl Comparison {
         } else if a.nlink > 1 || b.nlink > 1 {
             let [forward, backward] = &mut *self.links.borrow_mut();
             let is_new = !forward.contains_key(&a.ino);
-            if (*forward.entry(a.ino).or_insert(b.ino), *backward.entry(b.ino).or_insert(a.ino))
-                != (b.ino, a.ino)
-            {
+            let first = (*forward.entry(a.ino).or_insert(b.ino), *backward.entry(b.ino).or_insert(a.ino));
+            if first != (b.ino, a.ino) {
                 return Ok(Some("hard links"));
             }
             if !is_new {

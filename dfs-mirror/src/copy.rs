@@ -28,33 +28,46 @@ use crate::trail::Trail;
 use crate::transfer::Transfer;
 
 pub(crate) struct Copier {
-    source: Fs,
-    target: Fs,
-    source_cluster: ClusterId,
+    pub(crate) source: Fs,
+    pub(crate) target: Fs,
+    pub(crate) source_cluster: ClusterId,
     /// The target's directory.
-    root: Ino,
-    plan: Option<Rc<Plan>>,
-    salt: u64,
+    pub(crate) root: Ino,
+    pub(crate) plan: Option<Rc<Plan>>,
+    pub(crate) salt: u64,
     /// Rewrite the files that the target cannot read.
-    repairs: bool,
+    pub(crate) repairs: bool,
     pub(crate) transfer: Transfer,
-    tasks: Tasks,
-    holding: Holding,
+    pub(crate) tasks: Tasks,
+    pub(crate) holding: Holding,
+    pub(crate) links: HardLinks,
+}
+
+/// The state of the hard-linked files.
+#[derive(Default)]
+pub(crate) struct HardLinks {
     /// The target's inode for each hard-linked one of the source, once it is complete.
-    links: RefCell<HashMap<Ino, Rc<Mutex<Option<Ino>>>>>,
+    copies: RefCell<HashMap<Ino, Rc<Mutex<Option<Ino>>>>>,
     /// The target's hard-linked inodes that are already matched with an inode of the source.
     claimed: RefCell<HashSet<Ino>>,
     /// New names of files that the target has under another name, which was not reached yet.
-    late_links: RefCell<Vec<Entry>>,
+    late: RefCell<Vec<Entry>>,
     /// Serializes the changes that clear a hard-linked file's flags and put them back.
     flags: Mutex<()>,
 }
 
 /// The directory in the target's root where renamed entries wait, each named by its live number in the source.
-struct Holding {
+#[derive(Default)]
+pub(crate) struct Holding {
     name: String,
     ino: RefCell<Option<Ino>>,
     entries: RefCell<HashMap<Ino, Attr>>,
+}
+
+impl Holding {
+    pub(crate) fn new(token: u64) -> Holding {
+        Holding { name: format!(".dfs-mirror-{token:016x}"), ..Holding::default() }
+    }
 }
 
 /// One name in the source's snapshot.
@@ -79,51 +92,12 @@ impl Entry {
     }
 }
 
-/// The inputs of a [`Copier`].
-pub(crate) struct Job {
-    pub(crate) source: Fs,
-    pub(crate) target: Fs,
-    pub(crate) source_cluster: ClusterId,
-    pub(crate) root: Ino,
-    pub(crate) token: u64,
-    pub(crate) plan: Option<Rc<Plan>>,
-    pub(crate) salt: u64,
-    pub(crate) repairs: bool,
-    pub(crate) transfer: Transfer,
-}
-
 impl Copier {
-    pub(crate) fn new(job: Job) -> Rc<Copier> {
-        let Job { source, target, source_cluster, root, token, plan, salt, repairs, transfer } = job;
-        let (ino, entries, links, claimed, late_links, flags) = Default::default();
-        let (holding, tasks) =
-            (Holding { name: format!(".dfs-mirror-{token:016x}"), ino, entries }, Tasks::new());
-        Rc::new(Copier {
-            source,
-            target,
-            source_cluster,
-            root,
-            plan,
-            salt,
-            repairs,
-            transfer,
-            tasks,
-            holding,
-            links,
-            claimed,
-            late_links,
-            flags,
-        })
-    }
-
     /// Copies everything but the metadata of the root. With a plan, [`Copier::remove_names`] must have completed.
     pub(crate) async fn copy(self: &Rc<Self>, snapshot: Ino) -> Result<()> {
         self.load_holding().await?;
-        let root = Directory {
-            source: self.source.getattr(snapshot).await?,
-            target: self.root,
-            path: Trail::default(),
-        };
+        let source = self.source.getattr(snapshot).await?;
+        let root = Directory { source, target: self.root, path: Trail::default() };
         self.fill(Rc::new(root), self.plan.as_ref().map(|_| 0), false).await?;
         self.link_late().await?;
         self.remove_holding().await
@@ -181,11 +155,8 @@ impl Copier {
             Some(attr) => (attr.ino, false),
             None if self.had_inode(&entry) => return Err(self.target.failure(Error::NotFound)),
             None => {
-                let dir = entry.dir.target;
-                (
-                    self.target.force(&[dir], async || self.target.mkdir(dir, &entry.name).await).await?.ino,
-                    true,
-                )
+                let mkdir = async || self.target.mkdir(entry.dir.target, &entry.name).await;
+                (self.target.force(&[entry.dir.target], mkdir).await?.ino, true)
             }
         };
         let dir = Rc::new(Directory { source: entry.source, target, path: entry.path() });

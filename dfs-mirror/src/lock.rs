@@ -15,7 +15,7 @@ use dfs_proto::units::Timespec;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::fs::File;
 use crate::site::Site;
 
@@ -76,11 +76,8 @@ async fn attributes(site: &Site<'_>) -> Result<Vec<(Vec<u8>, Option<Holder>)>> {
 
 /// Returns the command that has the lock, if any.
 pub(crate) fn holder(site: &Site) -> anyhow::Result<Option<Holder>> {
-    Ok(site
-        .driver
-        .run(attributes(site))?
-        .into_iter()
-        .find_map(|(_, holder)| holder.filter(|it| !it.has_exited())))
+    let found = site.driver.run(attributes(site))?;
+    Ok(found.into_iter().find_map(|(_, holder)| holder.filter(|it| !it.has_exited())))
 }
 
 pub(crate) struct Lock<'s> {
@@ -124,9 +121,8 @@ impl<'s> Lock<'s> {
             }
             Ok(None)
         };
-        site.driver
-            .run(site.fs.unprotected(site.root, announce))?
-            .map_or(Ok(()), |other| Err(busy(site, &other)))
+        let rival = site.driver.run(site.fs.unprotected(site.root, announce))?;
+        rival.map_or(Ok(()), |other| Err(busy(site, &other)))
     }
 
     async fn verify(&self) -> anyhow::Result<()> {
@@ -140,10 +136,7 @@ impl<'s> Lock<'s> {
     }
 
     /// Runs a step, and abandons it if the lock is lost.
-    pub(crate) fn guard<T>(
-        &self,
-        step: impl Future<Output = std::result::Result<T, Failure>>,
-    ) -> anyhow::Result<T> {
+    pub(crate) fn guard<T>(&self, step: impl Future<Output = Result<T>>) -> anyhow::Result<T> {
         let lost = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;

@@ -76,12 +76,10 @@ impl Metadata {
             }
         }
         // The values that shrink go first too, or those that grow could exceed the inode's limit.
-        for (name, _) in old
-            .xattrs
-            .iter()
-            .filter(|(name, value)| self.xattrs.get(*name).is_none_or(|new| new.len() < value.len()))
-        {
-            fs.remove_xattr(ino, name).await?;
+        for (name, value) in &old.xattrs {
+            if self.xattrs.get(name).is_none_or(|new| new.len() < value.len()) {
+                fs.remove_xattr(ino, name).await?;
+            }
         }
         for (name, value) in self.xattrs.iter().filter(|(name, value)| old.xattrs.get(*name) != Some(value)) {
             fs.set_xattr(ino, name, value).await?;

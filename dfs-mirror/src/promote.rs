@@ -1,12 +1,13 @@
 //! Turns a target into an ordinary directory with the contents of its last copy.
 
-use anyhow::{Context, ensure};
-use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState, SnapshotReport};
+use anyhow::{Context, bail};
+use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState};
 
 use crate::Mirror;
 use crate::changes::{self, Changes};
 use crate::lock::Lock;
 use crate::site::Site;
+use crate::state::is_unfinished;
 
 #[derive(Debug)]
 pub struct Promotion {
@@ -23,45 +24,30 @@ impl Mirror {
         target.required_state()?;
         let lock = Lock::take(&target)?;
         let (state, snapshots) = (target.required_state()?, target.snapshots()?);
-        let (mut contents, mut saved, copies) = (state.next.clone(), None, target.copies(&snapshots)?);
-        if state.phase != MirrorPhase::Done && !copies.iter().any(|copy| copy.completes(&state)) {
-            let earlier = copies
-                .into_iter()
-                .rev()
-                .filter(|copy| copy.state.source.id == state.source.id)
-                .map(|copy| copy.state.next);
-            // A snapshot that was taken during the unfinished run may have reused the name. An interrupted overwrite still has the
-            // token of the last complete run.
-            let is_earlier = |it: &&SnapshotReport| {
-                target.state_in(it.ino).is_ok_and(|inner| {
-                    inner.is_none_or(|inner| {
-                        inner.token != state.token
-                            || matches!(inner.phase, MirrorPhase::Copied | MirrorPhase::Done)
-                    })
-                })
-            };
-            let existing = |copy: MirrorCopy| {
-                Some((
-                    snapshots.iter().find(|it| &it.name[..] == copy.name.as_bytes()).filter(is_earlier)?,
-                    copy,
-                ))
-            };
-            let (snapshot, last) = state.last.clone().into_iter().chain(earlier).find_map(existing).with_context(|| {
-            format!("{} has no complete copy; its files are those of an unfinished run, and some may be incomplete", target.name)
+        let (copies, name) = (target.copies(&snapshots)?, &target.name);
+        if state.phase == MirrorPhase::Done || copies.iter().any(|copy| copy.completes(&state)) {
+            target.set_state(None)?;
+            return Ok(Promotion { contents: state.next, saved: None });
+        }
+        let earlier = copies.into_iter().rev().filter(|copy| copy.state.source.id == state.source.id);
+        // A snapshot that was taken during the unfinished run may have reused the name. An interrupted overwrite still has the
+        // token of the last complete run.
+        let is_complete = |inner: MirrorState| inner.token != state.token || !is_unfinished(&inner);
+        let existing = |copy: MirrorCopy| {
+            let snapshot = snapshots.iter().find(|it| &it.name[..] == copy.name.as_bytes())?;
+            let inner = target.state_of(target.root, snapshot.ino).ok()?;
+            inner.is_none_or(is_complete).then_some((snapshot, copy))
+        };
+        let mut candidates = state.last.clone().into_iter().chain(earlier.map(|copy| copy.state.next));
+        let (snapshot, contents) = candidates.find_map(existing).with_context(|| {
+            format!("{name} has no complete copy; its files are those of an unfinished run, and some may be incomplete")
         })?;
-            let changes = Changes::since(&target, snapshot)?;
-            // The unfinished run may have files that exist nowhere else now.
-            saved = (!changes.paths.is_empty()).then(|| changes::save(&target)).transpose()?;
-            let is_restored = changes.undo(&target, &lock, snapshot)?;
-            if !is_restored {
-                target.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))?;
-            }
-            ensure!(
-                is_restored,
-                "some entries of {} cannot be restored; see `dfs snapshot restore`",
-                target.name
-            );
-            contents = last;
+        let changes = Changes::since(&target, snapshot)?;
+        // The unfinished run may have files that exist nowhere else now.
+        let saved = (!changes.paths.is_empty()).then(|| changes::save(&target)).transpose()?;
+        if !changes.undo(&target, &lock, snapshot)? {
+            target.mark_diverged(state)?;
+            bail!("some entries of {name} cannot be restored; see `dfs snapshot restore`");
         }
         target.set_state(None)?;
         Ok(Promotion { contents, saved })

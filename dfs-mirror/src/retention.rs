@@ -25,8 +25,7 @@ pub struct Retention {
 impl Retention {
     /// Returns the names of the deleted copies.
     pub(crate) fn apply(self, target: &Site, source: DirectoryId) -> anyhow::Result<Vec<String>> {
-        let mut copies = target.copies(&target.snapshots()?)?;
-        copies.retain(|copy| copy.state.source.id == source);
+        let copies = target.copies_of(source)?;
         // The target's own times count, so that a source with a wrong clock cannot make copies expire.
         let kept = self.kept(&Vec::from_iter(copies.iter().map(|copy| copy.snapshot.created.sec)));
         let expired = copies.into_iter().enumerate().filter(|(index, _)| !kept.contains(index));

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::rc::Rc;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use dfs_manage::output::warn;
 use dfs_manage::retry::status_of;
 use dfs_proto::protect::{MirrorPhase, MirrorState, Pairing, SNAPSHOTS_DIR, SnapshotId, SnapshotReport};
@@ -13,13 +13,14 @@ use tokio::time::Instant;
 
 use crate::changes::{self, examples, free_name, shown_name};
 use crate::choice::Choice;
-use crate::copy::{Copier, Job, PLAN_MAX, Plan};
+use crate::copy::{Copier, HardLinks, Holding, PLAN_MAX, Plan};
 use crate::failure::{Failure, Side};
 use crate::lock::Lock;
 use crate::metadata::Metadata;
 use crate::site::{Site, find_snapshot, id_of};
 use crate::start::Ends;
 use crate::step::{Step, Wishes};
+use crate::tasks::Tasks;
 use crate::transfer::Transfer;
 use crate::{Mirror, Reading, Retention};
 
@@ -88,21 +89,11 @@ fn attempt(
     report: &mut Report,
 ) -> anyhow::Result<Option<Restart>> {
     let source = Site::source(mirror, &args.source, None, args.reading.credential.as_deref())?;
-    let Choice { snapshots, unfinished, newest, is_inherited } = source.choose()?;
+    let Choice { snapshots, unfinished, newest, is_inherited } = &source.choose()?;
     let target = Site::target(mirror, Some(&source))?;
     let lock = Lock::take(&target)?;
-    let run = Run {
-        ends: Ends {
-            source: &source,
-            target: &target,
-            lock: &lock,
-            snapshots: &snapshots,
-            unfinished: &unfinished,
-            newest: &newest,
-        },
-        args,
-        inherited: is_inherited.then(|| id_of(&newest)),
-    };
+    let ends = Ends { source: &source, target: &target, lock: &lock, snapshots, unfinished, newest };
+    let run = Run { ends, args, inherited: is_inherited.then(|| id_of(newest)) };
     log::info!("step: checking the target");
     if args.repair {
         run.ends.require_current()?;
@@ -119,12 +110,10 @@ fn attempt(
         };
         match run.copy(snapshot, &mut state) {
             Ok(copied) => report.copied.push(copied),
-            Err(error) => {
-                return run
-                    .restart(snapshot, &state, &error)
-                    .map(Some)
-                    .ok_or_else(|| run.explain(snapshot, state, &error));
+            Err(error) if let Some(restart) = run.restart(snapshot, &state, &error) => {
+                return Ok(Some(restart));
             }
+            Err(error) => return Err(run.explain(snapshot, state, &error)),
         }
         report.snapshot = state.next.name;
         if snapshot.id == newest.id {
@@ -183,19 +172,19 @@ impl Run<'_> {
         if plan.is_none() {
             (state.base, state.baseline, state.phase) = (None, None, MirrorPhase::Copying);
         }
-        let copier = Copier::new(Job {
+        let total = plan.as_deref().map_or(snapshot.bytes, Plan::bytes);
+        let copier = Rc::new(Copier {
             source: source.fs.clone(),
             target: target.fs.clone(),
             source_cluster: source.id().cluster,
             root: target.root,
-            token: state.token,
-            transfer: Transfer::new(
-                self.args.reading.rate,
-                plan.as_deref().map_or(snapshot.bytes, Plan::bytes),
-            ),
+            transfer: Transfer::new(self.args.reading.rate, total),
             plan: plan.clone(),
             salt: state.salt,
             repairs: state.is_repair,
+            tasks: Tasks::new(),
+            holding: Holding::new(state.token),
+            links: HardLinks::default(),
         });
         if state.phase == MirrorPhase::Removing {
             target.set_state(Some(state))?;
@@ -212,13 +201,8 @@ impl Run<'_> {
         self.check_for_other_writers(snapshot, plan.as_deref(), state)?;
         self.take_snapshot(snapshot, state)?;
         let elapsed_ms = clock.elapsed().as_millis().try_into()?;
-        Ok(Copied {
-            snapshot: state.next.name.clone(),
-            incremental: state.base.is_some(),
-            entries,
-            bytes_read,
-            elapsed_ms,
-        })
+        let incremental = state.base.is_some();
+        Ok(Copied { snapshot: state.next.name.clone(), incremental, entries, bytes_read, elapsed_ms })
     }
 
     /// Fails if the target has changes that are not the run's. Every later copy would inherit them.
@@ -237,8 +221,8 @@ impl Run<'_> {
         };
         if !paths.is_empty() {
             state.phase = MirrorPhase::Diverged;
+            bail!("another writer has changed the target ({})", examples(&paths));
         }
-        ensure!(paths.is_empty(), "another writer has changed the target ({})", examples(&paths));
         Ok(())
     }
 
@@ -268,11 +252,8 @@ impl Run<'_> {
     /// Records that the state's snapshot exists.
     fn complete(&self, state: MirrorState) -> anyhow::Result<()> {
         let done = MirrorState { phase: MirrorPhase::Done, last: Some(state.next.clone()), ..state };
-        if self.ends.target.state()?.as_ref() == Some(&done) {
-            Ok(())
-        } else {
-            self.ends.target.set_state(Some(&done))
-        }
+        let target = self.ends.target;
+        if target.state()?.as_ref() == Some(&done) { Ok(()) } else { target.set_state(Some(&done)) }
     }
 
     /// Returns why the run should go on with a newer snapshot after this error, if it should.
@@ -303,25 +284,16 @@ impl Run<'_> {
     }
 
     /// Describes a failed copy. Records it if a repeat would fail in the same way.
-    fn explain(
-        &self,
-        snapshot: &SnapshotReport,
-        mut state: MirrorState,
-        error: &anyhow::Error,
-    ) -> anyhow::Error {
+    fn explain(&self, snapshot: &SnapshotReport, state: MirrorState, error: &anyhow::Error) -> anyhow::Error {
         let advice = if is_diverged(&state, error) {
-            state.phase = MirrorPhase::Diverged;
             // Otherwise the next run finds the change again.
-            _ = self.ends.target.set_state(Some(&state));
+            _ = self.ends.target.mark_diverged(state);
             "To save the changed target in a snapshot and replace it, add --overwrite"
         } else {
             "Repeat the command to continue"
         };
-        let (name, cause) = (shown_name(snapshot), in_words(error.as_ref()));
-        anyhow!(
-            "cannot copy snapshot {name} to {}: {cause}. Earlier copies are intact. {advice}",
-            self.ends.target.name
-        )
+        let (name, target, cause) = (shown_name(snapshot), &self.ends.target.name, in_words(error.as_ref()));
+        anyhow!("cannot copy snapshot {name} to {target}: {cause}. Earlier copies are intact. {advice}")
     }
 }
 

@@ -1,7 +1,5 @@
 //! Decides from the target's state how a run begins, and refuses a target whose contents it would destroy.
 
-use std::path::PathBuf;
-
 use anyhow::bail;
 use dfs_proto::protect::{MirrorCopy, MirrorPhase, MirrorState, SnapshotId, SnapshotReport};
 
@@ -18,18 +16,16 @@ pub(crate) enum Start {
     Unfinished(Box<MirrorState>),
     /// The last copy, whose source snapshot may be gone. With the baseline of [`Changes`].
     Copy(Box<Copy>, Option<u64>),
-    Overwritten(Overwritten),
-}
-
-/// A target whose contents are saved, and may be replaced.
-pub(crate) struct Overwritten {
-    /// The source's snapshot that it now equals, if any.
-    pub(crate) base: Option<SnapshotId>,
-    pub(crate) baseline: Option<u64>,
-    /// The snapshot to which a promotion returns it, until the run is complete.
-    pub(crate) last: Option<MirrorCopy>,
-    /// It may still have files that another writer has changed without changing their times.
-    pub(crate) has_false_stamps: bool,
+    /// Its contents are saved, and may be replaced.
+    Overwritten {
+        /// The source's snapshot that it now equals, if any.
+        base: Option<SnapshotId>,
+        baseline: Option<u64>,
+        /// The snapshot to which a promotion returns it, until the run is complete.
+        last: Option<MirrorCopy>,
+        /// It may still have files that another writer has changed without changing their times.
+        has_false_stamps: bool,
+    },
 }
 
 /// Both ends of a run, while it has the lock.
@@ -63,27 +59,24 @@ impl Ends<'_> {
         let (target, name) = (self.target, &self.target.name);
         let Some(state) = target.state()? else {
             let is_empty = target.driver.run(target.fs.list(target.root))?.is_empty();
-            return Ok(if is_empty {
-                Ok(Start::Empty)
-            } else {
-                Err(format!("{name} is not empty, and is not the target of a mirror"))
-            });
+            let obstacle = || format!("{name} is not empty, and is not the target of a mirror");
+            return Ok(is_empty.then_some(Start::Empty).ok_or_else(obstacle));
         };
         let (old, new) = (state.source.id, self.source.id());
         if old != new {
             let what = if old.cluster == new.cluster { "directory" } else { "cluster" };
-            return Ok(Err(format!(
-                "{name} is a mirror of another {what}, which was at {}",
-                state.source.address
-            )));
+            let address = state.source.address;
+            return Ok(Err(format!("{name} is a mirror of another {what}, which was at {address}")));
         }
         Ok(match (copies.iter().rfind(|copy| copy.completes(&state)), state.phase) {
-            (Some(copy), _) => match Changes::since(target, &copy.snapshot)? {
-                Changes { paths, baseline, .. } if paths.is_empty() => {
-                    Ok(Start::Copy(copy.clone().into(), baseline))
+            (Some(copy), _) => {
+                let Changes { paths, baseline, .. } = Changes::since(target, &copy.snapshot)?;
+                if paths.is_empty() {
+                    return Ok(Ok(Start::Copy(copy.clone().into(), baseline)));
                 }
-                Changes { paths, .. } => Err(changed_since(name, &copy.snapshot, &paths)),
-            },
+                let last = shown_name(&copy.snapshot);
+                Err(format!("{name} was changed after its last copy {last} ({})", examples(&paths)))
+            }
             (None, MirrorPhase::Done) => Err(format!(
                 "{name} cannot be checked for changes, because its last copy {} was deleted",
                 state.next.name
@@ -132,13 +125,9 @@ impl Ends<'_> {
         let has_false_stamps = !is_restored && diverged.is_none_or(|it| it.last.is_some());
         if let Some(state) = state.filter(|_| saved.is_some()) {
             // A restore brings back the state of an older copy, which a promotion would take for the last one.
-            self.target.set_state(Some(&MirrorState {
-                phase: MirrorPhase::Diverged,
-                last: last.clone(),
-                ..state
-            }))?;
+            self.target.mark_diverged(MirrorState { last: last.clone(), ..state })?;
         }
-        Ok((Start::Overwritten(Overwritten { base, baseline, last, has_false_stamps }), saved))
+        Ok((Start::Overwritten { base, baseline, last, has_false_stamps }, saved))
     }
 
     /// Gives a state to a target that has none, so that a partly restored tree does not pass for an ordinary directory.
@@ -147,7 +136,7 @@ impl Ends<'_> {
             return Ok(());
         }
         let last = Some(MirrorCopy { name: saved.to_owned(), taken: clock::now() });
-        self.target.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, last, ..self.new_state()? }))
+        self.target.mark_diverged(MirrorState { last, ..self.new_state()? })
     }
 
     /// Returns a snapshot of the source and one of the target, of which either is a copy of the other.
@@ -169,8 +158,4 @@ impl Ends<'_> {
             reverse.iter().filter_map(|copy| Some((copy.snapshot.clone(), origin(copy, self.target, own)?)));
         Ok(forward.chain(reverse).max_by_key(|(_, ours)| ours.id))
     }
-}
-
-fn changed_since(name: &str, copy: &SnapshotReport, paths: &[PathBuf]) -> String {
-    format!("{name} was changed after its last copy {} ({})", shown_name(copy), examples(paths))
 }

@@ -62,12 +62,7 @@ impl Site<'_> {
 
     /// Returns the live directory's state, if it is the target of a mirror.
     pub(crate) fn state(&self) -> anyhow::Result<Option<MirrorState>> {
-        self.state_in(self.root)
-    }
-
-    /// Returns the state of the directory or of one of its snapshots.
-    pub(crate) fn state_in(&self, dir: Ino) -> anyhow::Result<Option<MirrorState>> {
-        self.state_of(self.root, dir)
+        self.state_of(self.root, self.root)
     }
 
     /// Returns the state of `dir`, which is this directory or one above it. `version` is `dir` or one of its snapshots.
@@ -92,6 +87,13 @@ impl Site<'_> {
         Ok(copies.collect())
     }
 
+    /// Returns the copies of one source, oldest first.
+    pub(crate) fn copies_of(&self, source: DirectoryId) -> anyhow::Result<Vec<Copy>> {
+        let mut copies = self.copies(&self.snapshots()?)?;
+        copies.retain(|copy| copy.state.source.id == source);
+        Ok(copies)
+    }
+
     /// Returns the state inside each of these snapshots of `dir`. An invalid one counts as none, because nobody can remove it.
     pub(crate) fn states(
         &self,
@@ -108,6 +110,11 @@ impl Site<'_> {
         let all = async { join_all(snapshots.iter().map(|it| read(it.ino))).await.into_iter().collect() };
         let values: Vec<_> = self.driver.run::<_, failure::Failure>(all)?;
         Ok(values.into_iter().map(|value| self.parse(dir, value).ok().flatten()).collect())
+    }
+
+    /// Stores the state as that of a target which a run must not continue.
+    pub(crate) fn mark_diverged(&self, state: MirrorState) -> anyhow::Result<()> {
+        self.set_state(Some(&MirrorState { phase: MirrorPhase::Diverged, ..state }))
     }
 
     /// Stores the state durably, or removes it.

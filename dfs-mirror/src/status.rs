@@ -34,12 +34,11 @@ impl Mirror {
     pub fn status(&self) -> anyhow::Result<Status> {
         let target = Site::target(self, None)?;
         let (state, holder) = (target.required_state()?, lock::holder(&target)?);
-        let mut copies = target.copies(&target.snapshots()?)?;
-        copies.retain(|copy| copy.state.source.id == state.source.id);
+        let copies = target.copies_of(state.source.id)?;
         let last = copies.last().map(|copy| copy.state.next.clone());
-        let age_s = last
-            .as_ref()
-            .map(|last| u64::try_from(clock::now().sec.saturating_sub(last.taken.sec)).unwrap_or(0));
+        let age =
+            |copy: &MirrorCopy| u64::try_from(clock::now().sec.saturating_sub(copy.taken.sec)).unwrap_or(0);
+        let age_s = last.as_ref().map(age);
         let is_complete =
             state.phase == MirrorPhase::Done || copies.iter().any(|copy| copy.completes(&state));
         let activity = match holder {

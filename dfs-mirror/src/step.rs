@@ -10,7 +10,7 @@ use dfs_proto::protect::{
 use crate::changes::shown_name;
 use crate::clock;
 use crate::site::{find_snapshot, id_of};
-use crate::start::{Ends, Overwritten, Start};
+use crate::start::{Ends, Start};
 use crate::state::Copy;
 
 /// A copy's name leaves room for a number.
@@ -32,8 +32,7 @@ pub(crate) struct Wishes {
 
 impl<'a> Ends<'a> {
     pub(crate) fn last_copy(&self) -> anyhow::Result<Option<Copy>> {
-        let copies = self.target.copies(&self.target.snapshots()?)?;
-        Ok(copies.into_iter().rfind(|copy| copy.state.source.id == self.source.id()))
+        Ok(self.target.copies_of(self.source.id())?.pop())
     }
 
     /// Fails if the source has deleted the snapshot of the last copy and has only older ones, which must not replace that.
@@ -61,31 +60,24 @@ impl<'a> Ends<'a> {
             Start::Empty => {
                 MirrorState { last: self.last_copy()?.map(|copy| copy.state.next), ..self.new_state()? }
             }
-            Start::Overwritten(Overwritten { base, baseline, last, has_false_stamps }) => {
+            Start::Overwritten { base, baseline, last, has_false_stamps } => {
                 let state = self.new_state()?;
                 let salt = if has_false_stamps { new_token()? } else { state.salt };
                 MirrorState { base, baseline, last, salt, ..state }
             }
             Start::Unfinished(old) => {
                 let snapshot = find_snapshot(self.snapshots, old.snapshot);
-                if let Some(snapshot) =
-                    snapshot.filter(|_| !wishes.abandons && (old.is_repair || !wishes.repair))
-                {
+                let may_continue = !wishes.abandons && (old.is_repair || !wishes.repair);
+                if let Some(snapshot) = snapshot.filter(|_| may_continue) {
                     warn(&format!("Continuing the unfinished copy of {}.", shown_name(snapshot)));
                     return Ok(Step::Copy(snapshot, *old));
                 }
                 if snapshot.is_none() {
-                    warn(&format!(
-                        "The source no longer has snapshot {}. Comparing the whole trees.",
-                        old.next.name
-                    ));
+                    let name = &old.next.name;
+                    warn(&format!("The source no longer has snapshot {name}. Comparing the whole trees."));
                 }
-                MirrorState {
-                    token: old.token,
-                    is_repair: old.is_repair,
-                    last: old.last,
-                    ..self.new_state()?
-                }
+                let MirrorState { token, is_repair, last, .. } = *old;
+                MirrorState { token, is_repair, last, ..self.new_state()? }
             }
             Start::Copy(copy, baseline) => {
                 if self.is_behind(&copy) || (id_of(self.newest) == copy.state.snapshot && !wishes.repair) {

@@ -40,14 +40,9 @@ impl Mirror {
     /// Compares a copy with the source's snapshot by reading both.
     pub fn verify(&self, args: &VerifyOptions) -> anyhow::Result<Verification> {
         let target = Site::target(self, None)?;
-        let mut copies = target.copies(&target.snapshots()?)?;
-        copies.retain(|copy| {
-            args.snapshot.as_ref().is_none_or(|name| name.as_bytes() == &copy.snapshot.name[..])
-        });
-        let wanted = args
-            .snapshot
-            .as_ref()
-            .map_or("complete copy".to_owned(), |name| format!("copy named {}", shown(name)));
+        let (mut copies, named) = (target.copies(&target.snapshots()?)?, args.snapshot.as_ref());
+        copies.retain(|copy| named.is_none_or(|name| name.as_bytes() == &copy.snapshot.name[..]));
+        let wanted = named.map_or("complete copy".to_owned(), |name| format!("copy named {}", shown(name)));
         let newest = &copies.last().with_context(|| format!("{} has no {wanted}", target.name))?.state.source;
         // The live state has the latest address.
         let origin =
@@ -55,11 +50,8 @@ impl Mirror {
         let credential = args.reading.credential.clone().or(origin.credential.map(PathBuf::from));
         let source =
             Site::source(self, OsStr::new(&origin.address), Some(origin.id.ino), credential.as_deref())?;
-        ensure!(
-            source.id() == origin.id,
-            "{} is now another cluster than the one that was copied",
-            source.name
-        );
+        let name = &source.name;
+        ensure!(source.id() == origin.id, "{name} is now another cluster than the one that was copied");
         let snapshots = source.snapshots_at_or_above()?;
         let mut pairs = copies.iter().rev().filter(|copy| copy.state.source.id == origin.id);
         let pair = pairs.find_map(|copy| Some((find_snapshot(&snapshots, copy.state.snapshot)?, copy)));
@@ -76,11 +68,8 @@ impl Mirror {
 
         let root = complete_root(&source, snapshot, copy)?;
         let depth = if args.metadata_only { Depth::Metadata } else { Depth::Data };
-        let comparison = Comparison::new(
-            [source.fs.clone(), target.fs.clone()],
-            depth,
-            Transfer::new(args.reading.rate, snapshot.bytes),
-        );
+        let transfer = Transfer::new(args.reading.rate, snapshot.bytes);
+        let comparison = Comparison::new([source.fs.clone(), target.fs.clone()], depth, transfer);
         let compared = self.driver.run(comparison.trees([root, copy.snapshot.ino]));
         let (entries, bytes_read) = (comparison.transfer.entries.get(), comparison.transfer.read.get());
         let (listed, count) = comparison.differences();
@@ -111,10 +100,7 @@ fn complete_root(source: &Site, snapshot: &SnapshotReport, copy: &Copy) -> anyho
 fn require(site: &Site, snapshot: &SnapshotReport) -> anyhow::Result<()> {
     let is_gone =
         site.snapshots_at_or_above().is_ok_and(|all| find_snapshot(&all, id_of(snapshot)).is_none());
-    ensure!(
-        !is_gone,
-        "the {} has deleted the snapshot during the comparison; repeat the command",
-        site.fs.side
-    );
+    let side = site.fs.side;
+    ensure!(!is_gone, "the {side} has deleted the snapshot during the comparison; repeat the command");
     Ok(())
 }

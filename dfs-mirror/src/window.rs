@@ -16,6 +16,7 @@ const READS_MAX: u32 = 1024;
 const FAST_READ: Duration = Duration::from_secs(1);
 const SLOW_READ: Duration = Duration::from_secs(3);
 
+#[derive(Default)]
 pub(crate) struct Window {
     size: Cell<u64>,
     used: Cell<u64>,
@@ -35,8 +36,7 @@ pub(crate) struct Share {
 
 impl Window {
     pub(crate) fn new() -> Rc<Window> {
-        let (used, reads, turn, freed) = Default::default();
-        Rc::new(Window { size: SIZE_MIN.into(), used, reads, turn, freed })
+        Rc::new(Window { size: SIZE_MIN.into(), ..Window::default() })
     }
 
     pub(crate) fn size(&self) -> u64 {

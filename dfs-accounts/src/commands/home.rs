@@ -61,19 +61,12 @@ async fn create(files: &Filesystem, account: &Account) -> anyhow::Result<bool> {
         };
         is_new = existing.is_none();
         if let Some(existing) = existing {
-            ensure!(
-                !existing.is_symlink(),
-                "{} is a symlink; give the path of its target",
-                reached.display()
-            );
-            ensure!(existing.is_dir(), "{} is not a directory", reached.display());
+            let path = reached.display();
+            ensure!(!existing.is_symlink(), "{path} is a symlink; give the path of its target");
+            ensure!(existing.is_dir(), "{path} is not a directory");
         } else {
-            let is_home = reached == Path::new(&account.root);
-            match DirBuilder::new()
-                .mode(if is_home { HOME_MODE } else { PARENT_MODE })
-                .create(&dir, name)
-                .await
-            {
+            let mode = if reached == Path::new(&account.root) { HOME_MODE } else { PARENT_MODE };
+            match DirBuilder::new().mode(mode).create(&dir, name).await {
                 // Another command has just created it.
                 Err(error) if error.errno() == libc::EEXIST => is_new = false,
                 created => created?,

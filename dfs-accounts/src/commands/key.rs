@@ -8,7 +8,7 @@ use dfs_manage::options::key::Command;
 use dfs_proto::conn::Endpoint;
 use serde_json::json;
 
-use super::output::{date, note, pairs, print_json, say, table};
+use super::output::{date, json_or, note, pairs, print_json, table};
 use super::user;
 use crate::Cluster;
 use crate::accounts::{Account, Key, KeyScope};
@@ -44,15 +44,9 @@ pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyh
         }
         Command::List { name } => list(cluster, name.as_deref(), json).await,
         Command::Revoke { id } => {
-            ensure!(
-                cluster.accounts.keys.remove(&id).await?,
-                "there is no access key {id}; see `dfs key list`"
-            );
-            if json {
-                print_json(&json!({ "revoked": id }))
-            } else {
-                say(&format!("revoked access key {id}"))
-            }
+            let existed = cluster.accounts.keys.remove(&id).await?;
+            ensure!(existed, "there is no access key {id}; see `dfs key list`");
+            json_or(json, json!({ "revoked": id }), &format!("revoked access key {id}"))
         }
     }
 }
@@ -106,16 +100,9 @@ fn deliver(id: &str, key: &Key, hadoop: Option<TokenFile>, json: bool) -> anyhow
             .with_context(failed)?;
     }
     if json {
-        let (account, created, KeyScope { read_only, bucket }) =
-            (&key.owner.name, date(key.created), &key.scope);
-        return print_json(&json!({
-            "access_key_id": id,
-            "secret_access_key": key.secret,
-            "account": account,
-            "created": created,
-            "read_only": read_only,
-            "bucket": bucket,
-        }));
+        let mut report = report(id, key);
+        report["secret_access_key"] = key.secret.as_str().into();
+        return print_json(&report);
     }
     let lines = [("access key ID", id.to_owned()), ("secret access key", key.secret.clone())];
     let file = hadoop.map(|file| format!("{} (for {})", file.path.display(), file.services.join(", ")));
@@ -136,10 +123,7 @@ fn report(id: &str, key: &Key) -> serde_json::Value {
 }
 
 async fn list(cluster: &Cluster, name: Option<&str>, json: bool) -> anyhow::Result<()> {
-    let accounts = match name {
-        Some(name) => vec![user::find(cluster, name).await?],
-        None => cluster.accounts.users.list().await?.into_iter().map(|(_, account)| account).collect(),
-    };
+    let accounts = user::select(cluster, name).await?;
     let mut keys = cluster.accounts.keys.list().await?;
     keys.retain(|(_, key)| accounts.iter().any(|account| account.id == key.owner.id));
     keys.sort_by_key(|(_, key)| (key.owner.name.clone(), key.created));

@@ -21,6 +21,11 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     escape_json(&serde_json::to_string_pretty(value)?).lines().try_for_each(say)
 }
 
+/// Prints `value` if `json` is set, and otherwise `line`.
+pub(super) fn json_or(json: bool, value: serde_json::Value, line: &str) -> anyhow::Result<()> {
+    if json { print_json(&value) } else { say(line) }
+}
+
 /// Prints aligned columns. Without `heads`, there is no heading.
 pub(super) fn table(heads: &[&str], rows: Vec<Vec<String>>) -> anyhow::Result<()> {
     let mut table = if heads.is_empty() { Table::default() } else { Table::new(heads) };

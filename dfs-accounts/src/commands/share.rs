@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use dfs_manage::options::share::{Command, Create};
 use serde_json::json;
 
-use super::output::{date, print_json, say, table};
+use super::output::{date, json_or, print_json, say, table};
 use super::{prompt, user};
 use crate::Cluster;
 use crate::accounts::{self, Account};
@@ -26,31 +26,19 @@ pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyh
     }
 }
 
-/// Returns the named account, or all.
-async fn accounts(cluster: &Cluster, name: Option<&str>) -> anyhow::Result<Vec<Account>> {
-    let users = &cluster.accounts.users;
-    let Some(name) = name else { return Ok(users.list().await?.into_iter().map(|(_, it)| it).collect()) };
-    Ok(vec![user::find(cluster, name).await?])
-}
-
 /// Returns the account whose root is nearest above `path`.
 async fn owner_of(cluster: &Cluster, path: &Path, name: Option<&str>) -> anyhow::Result<Account> {
-    let mut above = accounts(cluster, name).await?;
+    let mut above = user::select(cluster, name).await?;
     above.retain(|account| path.starts_with(&account.root));
     let nearest = above.iter().map(|account| account.root.len()).max();
     above.retain(|account| Some(account.root.len()) == nearest);
-    ensure!(
-        above.len() < 2,
-        "{} accounts have the root {}; choose one with --user",
-        above.len(),
-        above[0].root
-    );
+    if let [first, _, ..] = &above[..] {
+        bail!("{} accounts have the root {}; choose one with --user", above.len(), first.root);
+    }
     above.pop().with_context(|| {
         let whose = name.map_or("any account".to_owned(), |name| format!("account {name}"));
-        format!(
-            "{} is not in the root of {whose}; give its path in the cluster, and see `dfs user list`",
-            path.display()
-        )
+        let path = path.display();
+        format!("{path} is not in the root of {whose}; give its path in the cluster, and see `dfs user list`")
     })
 }
 
@@ -79,10 +67,7 @@ async fn site(shares: &Shares, given: Option<String>) -> anyhow::Result<String> 
 
 fn print_link(stored: &Stored, url: &str, json: bool) -> anyhow::Result<()> {
     let (user, expires) = (&stored.link.owner.name, date(stored.link.expires));
-    if json {
-        return print_json(&json!({ "id": stored.id(), "url": url, "user": user, "expires": expires }));
-    }
-    say(url)
+    json_or(json, json!({ "id": stored.id(), "url": url, "user": user, "expires": expires }), url)
 }
 
 async fn show(
@@ -92,7 +77,7 @@ async fn show(
     url: Option<String>,
     json: bool,
 ) -> anyhow::Result<()> {
-    for account in accounts(cluster, None).await? {
+    for account in user::select(cluster, None).await? {
         if let Some(stored) = shares.list(&account.owner()).await?.iter().find(|stored| stored.id() == id) {
             let token = shares.token(stored).await?.with_context(|| {
                 format!("cannot show link {id}: release 0.3.0 stored only its hash, or the CA that sealed it is lost; create a new one")
@@ -121,7 +106,7 @@ async fn path_of(cluster: &Cluster, shares: &Shares, stored: &Stored) -> anyhow:
 
 async fn list(cluster: &Cluster, shares: &Shares, name: Option<&str>, json: bool) -> anyhow::Result<()> {
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
-    for account in accounts(cluster, name).await? {
+    for account in user::select(cluster, name).await? {
         for stored in shares.list(&account.owner()).await? {
             let link = &stored.link;
             let path = path_of(cluster, shares, &stored).await?;
@@ -156,12 +141,10 @@ async fn revoke(cluster: &Cluster, shares: &Shares, given: &str, json: bool) -> 
         }
         None => given.to_owned(),
     };
-    for account in accounts(cluster, None).await? {
+    for account in user::select(cluster, None).await? {
         if shares.revoke(&account.owner(), &id).await? {
-            if json {
-                return print_json(&json!({ "id": id, "user": account.name }));
-            }
-            return say(&format!("Revoked link {id} of {}.", account.name));
+            let line = format!("Revoked link {id} of {}.", account.name);
+            return json_or(json, json!({ "id": id, "user": account.name }), &line);
         }
     }
     bail!("there is no link {id}; see `dfs share list`")

@@ -5,7 +5,7 @@ use dfs_manage::options::user::{Command, SetArgs};
 use dfs_proto::words::in_words;
 use serde::Serialize;
 
-use super::output::{date, note, pairs, print_json, say, table};
+use super::output::{date, json_or, note, pairs, print_json, table};
 use super::{home, key, prompt};
 use crate::Cluster;
 use crate::accounts::Account;
@@ -41,17 +41,8 @@ impl Report {
     fn new(account: Account, keys: &[key::Entry]) -> Report {
         let keys = key::ids_of(&account, keys);
         let Account { name, uid, gid, groups, root, password, allow_public, created, .. } = account;
-        Report {
-            name,
-            uid,
-            gid,
-            groups,
-            root,
-            has_password: password.is_some(),
-            allow_public,
-            keys,
-            created: date(created),
-        }
+        let (has_password, created) = (password.is_some(), date(created));
+        Report { name, uid, gid, groups, root, has_password, allow_public, keys, created }
     }
 
     fn fields(self, keys: String) -> [(&'static str, String); 9] {
@@ -114,6 +105,14 @@ pub(super) async fn find(cluster: &Cluster, name: &str) -> anyhow::Result<Accoun
     account.with_context(|| format!("there is no account {name}; see `dfs user list`"))
 }
 
+/// Returns the named account, or all.
+pub(super) async fn select(cluster: &Cluster, name: Option<&str>) -> anyhow::Result<Vec<Account>> {
+    match name {
+        Some(name) => Ok(vec![find(cluster, name).await?]),
+        None => Ok(cluster.accounts.users.list().await?.into_iter().map(|(_, it)| it).collect()),
+    }
+}
+
 fn new_hash(from_stdin: bool) -> anyhow::Result<String> {
     Ok(password::hash(&prompt::password(from_stdin)?))
 }
@@ -170,8 +169,6 @@ async fn remove(cluster: &Cluster, name: &str, json: bool) -> anyhow::Result<()>
         let error = in_words(error.as_ref());
         note(&format!("cannot delete the account's keys, sessions and links, which no longer work: {error}"));
     }
-    if json {
-        return print_json(&serde_json::json!({ "removed": name }));
-    }
-    say(&format!("removed account {name} with its keys, sessions and share links; its files remain"))
+    let line = format!("removed account {name} with its keys, sessions and share links; its files remain");
+    json_or(json, serde_json::json!({ "removed": name }), &line)
 }

@@ -19,12 +19,8 @@ pub(super) fn write(
     path: Option<&Path>,
     to: &Path,
 ) -> anyhow::Result<()> {
-    let copy = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(to)
-        .with_context(|| format!("cannot create {}", shown(to)))?;
+    let copy = File::options().write(true).create_new(true).mode(0o600).open(to);
+    let copy = copy.with_context(|| format!("cannot create {}", shown(to)))?;
     fill(conn, versions, path, &copy)
         .inspect_err(|_| _ = fs::remove_file(to))
         .with_context(|| format!("cannot export to {}", shown(to)))?;
@@ -44,11 +40,8 @@ fn fill(conn: &Connection, versions: &[Version], path: Option<&Path>, copy: &Fil
     }
     if let Some(path) = path {
         // The kernel's read-ahead would wait for the retries of each disputed block.
-        let file = File::options()
-            .read(true)
-            .custom_flags(libc::O_DIRECT)
-            .open(path)
-            .with_context(|| format!("cannot open {}", shown(path)))?;
+        let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
+        let file = file.with_context(|| format!("cannot open {}", shown(path)))?;
         let size = file.metadata()?.len();
         ranges.sort_unstable();
         let mut done = 0;

@@ -29,12 +29,8 @@ pub(super) fn route(
 ) -> anyhow::Result<Route> {
     let of_mount = mount.and_then(|(mount, _)| mount.credential());
     let is_secure_mount = of_mount.as_deref().is_some_and(|path| path != Path::new(NONE));
-    let mut route = direct_route(
-        masters.clone(),
-        of_mount,
-        mount.is_some(),
-        matches!(needs, Needs::Files | Needs::Root),
-    )?;
+    let needs_files = matches!(needs, Needs::Files | Needs::Root);
+    let mut route = direct_route(masters.clone(), of_mount, mount.is_some(), needs_files)?;
     let lacks_rights = match route.credential.role() {
         // Other addresses than the given ones are the socket of a local leader, on which this user is an admin.
         None => route.masters == masters,
@@ -84,10 +80,7 @@ fn direct_route(
     found.extend(local.iter().flat_map(admin_credentials));
     found.splice(0..0, of_mount);
     found.retain(|credential| authority.is_none() || credential.authority() == authority);
-    let best = found
-        .into_iter()
-        .min_by_key(|credential| rank(credential, has_path || needs_files))
-        .unwrap_or_default();
+    let best = found.into_iter().min_by_key(|it| rank(it, has_path || needs_files)).unwrap_or_default();
 
     let names_socket = masters.endpoints().iter().all(|endpoint| endpoint.port().is_none());
     if !needs_files

@@ -1,11 +1,11 @@
 //! A connection for many requests. A connection to a group's leader follows the leadership to another master.
 
 use std::cell::{Cell, RefCell};
-use std::fmt;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use dfs_manage::retry::{self, Transient, cause_of};
+use dfs_proto::admin::OrderReport;
 use dfs_proto::conn::{CallError, MasterList, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::request::columns::Retry;
@@ -28,14 +28,9 @@ const DEFERRED_MAX: Duration = Duration::from_secs(60);
 const REGISTRATION: Duration = Duration::from_secs(3);
 
 /// The leader was lost while it had a request that is not safe to repeat.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("the leader was lost before it replied; check whether the command took effect before repeating it")]
 pub(crate) struct OutcomeUnknown;
-
-impl fmt::Display for OutcomeUnknown {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the leader was lost before it replied; check whether the command took effect before repeating it")
-    }
-}
 
 /// An open connection to the leader or to a chunk server.
 #[derive(Debug)]
@@ -43,7 +38,7 @@ pub(crate) struct Connection {
     runtime: Runtime,
     conn: RefCell<Link>,
     /// The handshake of the first connection.
-    welcome: Welcome,
+    pub(crate) welcome: Welcome,
     credential: Credential,
     /// `None` for a chunk server.
     leader: Option<Leader>,
@@ -83,18 +78,13 @@ impl Connection {
 
     /// Returns the masters and the credential, for a client of the same cluster. Returns `None` if a mount relays the connection.
     pub(crate) fn route(&self) -> Option<(MasterList, Credential)> {
-        let route = self.leader.as_ref()?.route();
+        let route = &self.leader.as_ref()?.route;
         route.relay.is_none().then(|| (route.masters.clone(), route.credential.clone()))
     }
 
     /// Returns how the peer was authenticated.
     pub(crate) fn authn(&self) -> Authn {
         self.conn.borrow().direct().map(|conn| conn.peer().authn).unwrap_or_default()
-    }
-
-    /// Returns the name that the peer gave in the handshake.
-    pub(crate) fn name(&self) -> &str {
-        &self.welcome.name
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -121,21 +111,28 @@ impl Connection {
         Ok(self.call_with_payload(request)?.0)
     }
 
+    /// Sends an order, and returns its notes. Fails if it is refused.
+    pub(crate) fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<Vec<String>> {
+        match self.call(request)? {
+            OrderReport { refused: Some(why), .. } => bail!(why),
+            OrderReport { refused: None, notes } => Ok(notes),
+        }
+    }
+
     /// Sends a request of [`dfs_proto::protect`], and repeats it while the master defers it.
     pub(crate) fn call_protect<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
         let deadline = Deadline::after(DEFERRED_MAX);
+        let is_deferred =
+            |error: &anyhow::Error| cause_of(error).and_then(Transient::of) == Some(Transient::Deferred);
         loop {
-            let error = match self.call(request) {
-                Ok(reply) => return Ok(reply),
-                Err(error) => error,
-            };
-            let is_deferred = cause_of(&error).and_then(Transient::of) == Some(Transient::Deferred);
-            if !is_deferred || deadline.passed() {
+            match self.call(request) {
+                Err(error) if is_deferred(&error) && !deadline.passed() => std::thread::sleep(retry::PAUSE),
                 // The caller adds the context.
-                let is_plain = error.is::<RequestFailed>();
-                return Err(if is_plain { error.downcast::<CallError>()?.into() } else { error });
+                Err(error) if error.is::<RequestFailed>() => {
+                    return Err(error.downcast::<CallError>()?.into());
+                }
+                result => return result,
             }
-            std::thread::sleep(retry::PAUSE);
         }
     }
 
@@ -166,10 +163,8 @@ impl Connection {
             let is_failover = was_refused || (was_lost && self.in_group());
             if self.leader.is_none() || !(is_failover || may_be_back) {
                 // A relayed request does not use this command's credential.
-                return Err(conn
-                    .direct()
-                    .map_or(&Credential::default(), |_| &self.credential)
-                    .explain(error));
+                let used = if conn.direct().is_some() { &self.credential } else { &Credential::default() };
+                return Err(used.explain(error));
             }
             conn.close();
             if was_lost && !is_idempotent(R::OP) {

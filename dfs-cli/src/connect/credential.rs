@@ -113,14 +113,9 @@ impl Credential {
 }
 
 /// The context of a failure that has nothing to do with the credential.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("request failed")]
 pub(super) struct RequestFailed;
-
-impl fmt::Display for RequestFailed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("request failed")
-    }
-}
 
 /// A credential file whose renewal is left to its owner.
 struct ReadOnly(CredentialFile);
@@ -147,10 +142,8 @@ impl fmt::Display for ReadOnly {
 
 /// Returns `USER@HOST`, which the master's event log records as the caller.
 pub(crate) fn caller() -> String {
-    let user = ["SUDO_USER", "USER"]
-        .into_iter()
-        .filter_map(|name| std::env::var(name).ok())
-        .find(|user| !user.is_empty());
+    let variable = |name| std::env::var(name).ok().filter(|user| !user.is_empty());
+    let user = variable("SUDO_USER").or_else(|| variable("USER"));
     let user = user.unwrap_or_else(|| match rustix::process::getuid().as_raw() {
         0 => "root".to_owned(),
         uid => format!("uid {uid}"),

@@ -15,29 +15,19 @@ use super::relay::Way;
 use super::{Route, Runtime};
 
 /// Masters responded, but none of them leads.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("cannot find the leader: {0}")]
 pub(crate) struct NoLeader(pub(super) String);
 
-impl fmt::Display for NoLeader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot find the leader: {}", self.0)
-    }
-}
-
 /// A process responded, but it refused this command's credential, or could not be authenticated with it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(crate) struct Refused(pub(super) String);
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// The way to one cluster's leader. Clones share the members that they discover.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
-    route: Route,
+    pub(super) route: Route,
     /// Pinned once a leader has named other members.
     dialer: Dialer,
 }
@@ -45,10 +35,6 @@ pub(super) struct Leader {
 impl Leader {
     pub(super) fn new(route: Route) -> Leader {
         Leader { dialer: Dialer::new(route.masters.clone()), route }
-    }
-
-    pub(super) fn route(&self) -> &Route {
-        &self.route
     }
 
     /// Returns whether the cluster has been seen with several masters.

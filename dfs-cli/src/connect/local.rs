@@ -34,16 +34,8 @@ pub(super) fn masters(target: &Target) -> anyhow::Result<MasterList> {
 
 /// Returns whether all lists lead to the same master or group. Two mounts may name one master differently.
 fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool> {
-    let surveys: Vec<Survey> = std::thread::scope(|scope| {
-        let threads: Vec<_> = lists
-            .iter()
-            .map(|list| scope.spawn(|| Survey::run(&target.route(list.clone(), None)?, Until::Leader)))
-            .collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().expect("a survey does not panic"))
-            .collect::<Result<_, _>>()
-    })?;
+    let survey = |list: &MasterList| Survey::run(&target.route(list.clone(), None)?, Until::Leader);
+    let surveys: Vec<Survey> = super::in_parallel(lists, survey).into_iter().collect::<Result<_, _>>()?;
     let names_any = |list: &MasterList, members: &[Endpoint]| {
         list.endpoints().iter().any(|endpoint| members.contains(endpoint))
     };
@@ -58,10 +50,8 @@ fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool>
             || (other.cluster == first.cluster
                 && group_members(other).iter().any(|member| members.contains(member)))
     };
-    Ok(lists
-        .iter()
-        .zip(&surveys)
-        .all(|(list, survey)| survey.replies().any(is_related) || names_any(list, &members)))
+    let mut surveyed = lists.iter().zip(&surveys);
+    Ok(surveyed.all(|(list, survey)| survey.replies().any(is_related) || names_any(list, &members)))
 }
 
 /// Returns the members' addresses, or none for a single master.

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use dfs_manage::retry::CONNECT_TIMEOUT;
 use dfs_proto::conn::{CallError, Welcome};
 use dfs_proto::frame::{DecodeError, Outgoing, decode_message};
@@ -19,6 +19,7 @@ use dfs_proto::status::Status;
 use rustix::fs::XattrFlags;
 
 use super::NoLeader;
+use crate::clock;
 use crate::mounts::Mount;
 use crate::output::shown;
 
@@ -43,18 +44,15 @@ impl Way {
     pub(super) fn connect(&self) -> anyhow::Result<(Relay, Welcome)> {
         let failed = || format!("cannot reach the master through the mount {}", shown(&self.mount.at));
         let dir = self.open().with_context(failed)?;
-        let number = match ioctl(&dir, relay::SEND, Part::of(&[], 0)) {
-            Err(error) if error.raw_os_error() == Some(libc::EMFILE) => {
-                return Err(anyhow!("too many commands are using it at once; try again").context(failed()));
+        let explain = |error: io::Error| match error.raw_os_error() {
+            Some(libc::EMFILE) => anyhow!("too many commands are using it at once; try again"),
+            Some(libc::EPERM) => {
+                anyhow!("root needs CAP_SYS_ADMIN for that; run the command as the files' owner")
             }
-            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
-                return Err(anyhow!(
-                    "root needs CAP_SYS_ADMIN for that; run the command as the files' owner"
-                )
-                .context(failed()));
-            }
-            other => other.with_context(failed)?.0.to_string(),
+            _ => error.into(),
         };
+        let sent = ioctl(&dir, relay::SEND, Part::of(&[], 0));
+        let number = sent.map_err(explain).with_context(failed)?.0.to_string();
         // This call always fails. On a read-only mount it does not reach the client, and the master then refuses changes.
         let _ = rustix::fs::fsetxattr(&dir, relay::WRITABLE_XATTR, number.as_bytes(), XattrFlags::empty());
         match exchange(&dir, &RelayRequest::Connect).with_context(failed)? {
@@ -69,9 +67,9 @@ impl Way {
 
     /// Opens the highest readable directory on the way to the path. Requests can name only what lies below it.
     fn open(&self) -> anyhow::Result<File> {
-        let (way, (sender, receiver)) = (self.clone(), std::sync::mpsc::channel());
+        let way = self.clone();
         // On another thread, because the mount's calls wait while the cluster is down.
-        std::thread::spawn(move || {
+        let opened = clock::within(CONNECT_TIMEOUT, move || {
             let path = std::path::absolute(&way.path).ok().filter(|path| path.starts_with(&way.mount.at));
             let path = path.or_else(|| way.path.canonicalize().ok()).unwrap_or_default();
             let mut dirs: Vec<&Path> =
@@ -79,12 +77,10 @@ impl Way {
             dirs.push(&way.mount.at);
             let open = |dir: &Path| File::options().read(true).custom_flags(libc::O_DIRECTORY).open(dir).ok();
             let is_on_mount = |dir: &File| dir.metadata().is_ok_and(|stat| stat.dev() == way.mount.device);
-            sender.send(dirs.into_iter().rev().filter_map(open).find(is_on_mount)).ok()
+            dirs.into_iter().rev().filter_map(open).find(is_on_mount)
         });
-        match receiver.recv_timeout(CONNECT_TIMEOUT) {
-            Ok(dir) => dir.context("you may not read any directory on the way to the path"),
-            Err(_) => bail!("it does not respond; the cluster may be down"),
-        }
+        let dir = opened.context("it does not respond; the cluster may be down")?;
+        dir.context("you may not read any directory on the way to the path")
     }
 }
 

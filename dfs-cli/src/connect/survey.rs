@@ -33,7 +33,8 @@ pub(crate) struct Reply {
 }
 
 /// Why a master gave no reply.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
 pub(crate) struct Failure {
     text: String,
     /// Authentication failed.
@@ -43,12 +44,6 @@ pub(crate) struct Failure {
 impl Failure {
     fn other(error: impl fmt::Display) -> Failure {
         Failure { text: error.to_string(), is_refusal: false }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 
@@ -89,11 +84,8 @@ impl Survey {
         if let Some(refusal) = failures().find(|failure| failure.is_refusal) {
             return Err(unreachable(&self.route, refusal, true));
         }
-        Err(unreachable(
-            &self.route,
-            &failures().map(Failure::to_string).collect::<Vec<_>>().join("; "),
-            false,
-        ))
+        let causes = Vec::from_iter(failures().map(Failure::to_string));
+        Err(unreachable(&self.route, &causes.join("; "), false))
     }
 
     /// Returns the outcome at a member's advertised address.
@@ -157,10 +149,8 @@ async fn query_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, 
                 if report.serving && (until == Until::Leader || report.masters.len() == 1) {
                     break;
                 }
-                (
-                    report.masters.iter().filter_map(|member| endpoint_of(&member.address)).collect(),
-                    Some(cluster),
-                )
+                let members = report.masters.iter().filter_map(|member| endpoint_of(&member.address));
+                (members.collect(), Some(cluster))
             }
         };
         for endpoint in named {

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail, ensure};
 use dfs_proto::words::in_words;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The cluster's specification, from the options of `dfs dev up`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Spec {
     #[serde(default = "one")]
     pub(crate) masters: u16,
@@ -94,7 +94,7 @@ pub(crate) fn one() -> u16 {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     dir: PathBuf,
-    spec: Spec,
+    pub(super) spec: Spec,
 }
 
 impl Cluster {
@@ -112,20 +112,12 @@ impl Cluster {
     /// Returns the stored specification, or `None` if no cluster was created in `dir`.
     pub(crate) fn stored_spec(dir: &Path) -> anyhow::Result<Option<Spec>> {
         // A cluster whose master could not be initialised counts as new.
-        if !is_created(dir) {
-            return Ok(None);
-        }
-        Cluster::load(dir).map(|cluster| Some(cluster.spec))
-    }
-
-    pub(crate) fn mount(&self) -> Option<&Path> {
-        self.spec.mount.as_deref()
+        is_created(dir).then(|| Ok(Cluster::load(dir)?.spec)).transpose()
     }
 
     /// Prepares the directory for `spec`.
     pub(crate) fn prepare(dir: &Path, spec: Spec) -> anyhow::Result<Cluster> {
-        let dir = std::path::absolute(dir)?;
-        let cluster = Cluster { dir, spec };
+        let cluster = Cluster { dir: std::path::absolute(dir)?, spec };
         let (run, log) = (cluster.dir.join("run"), cluster.dir.join("log"));
         std::fs::create_dir_all(&run).with_context(|| run.display().to_string())?;
         // Logs can name files, so only the owner may read them.
@@ -133,10 +125,8 @@ impl Cluster {
         // A cluster that is to become a group may still run its single master.
         let mut members = std::iter::once(Member::Master).chain(cluster.members());
         if let Some(member) = members.find(|m| matches!(cluster.daemon(*m).pid(), Ok(Some(_)))) {
-            bail!(
-                "{member} is already running in {}; run `dfs dev down --dir ...` first",
-                cluster.dir.display()
-            );
+            let dir = cluster.dir.display();
+            bail!("{member} is already running in {dir}; run `dfs dev down --dir ...` first");
         }
         cluster.store(&cluster.spec)?;
         cluster.number_first_master()?;
@@ -171,9 +161,9 @@ impl Cluster {
             if self.spec.mount.is_some() && !has_mounted {
                 let (mount, mount_options) =
                     before.map(|old| (old.mount, old.mount_options)).unwrap_or_default();
-                self.store(&Spec { mount, mount_options, ..self.spec.clone() }).unwrap_or_else(|error| {
+                if let Err(error) = self.store(&Spec { mount, mount_options, ..self.spec.clone() }) {
                     eprintln!("dfs: cannot forget the mount point: {}", in_words(error.as_ref()));
-                });
+                }
             }
         }
         started
@@ -197,11 +187,9 @@ impl Cluster {
     pub(crate) fn kill(&self, member: Member) -> anyhow::Result<()> {
         let daemon = self.known(member)?;
         daemon.signal(Signal::KILL)?;
-        if daemon.wait_gone(STOP_TIMEOUT)? {
-            Ok(())
-        } else {
-            bail!("{member} did not exit after SIGKILL; it may be blocked on disk I/O")
-        }
+        let is_gone = daemon.wait_gone(STOP_TIMEOUT)?;
+        ensure!(is_gone, "{member} did not exit after SIGKILL; it may be blocked on disk I/O");
+        Ok(())
     }
 
     pub(crate) fn stop(&self, member: Member) -> anyhow::Result<()> {
@@ -212,26 +200,18 @@ impl Cluster {
         if daemon.wait_gone(STOP_TIMEOUT)? {
             return Ok(());
         }
-        eprintln!(
-            "dfs: {}",
-            daemon.failure(&format!("did not stop within {STOP_TIMEOUT:?} and will be killed"))
-        );
+        let problem = format!("did not stop within {STOP_TIMEOUT:?} and will be killed");
+        eprintln!("dfs: {}", daemon.failure(&problem));
         self.kill(member)
     }
 
-    pub(crate) fn pause(&self, member: Member) -> anyhow::Result<()> {
-        self.known(member)?.signal(Signal::STOP)
-    }
-
-    pub(crate) fn resume(&self, member: Member) -> anyhow::Result<()> {
-        self.known(member)?.signal(Signal::CONT)
+    pub(crate) fn signal(&self, member: Member, signal: Signal) -> anyhow::Result<()> {
+        self.known(member)?.signal(signal)
     }
 
     pub(crate) fn start(&self, member: Member) -> anyhow::Result<()> {
         let daemon = self.known(member)?;
-        if daemon.pid()?.is_some() {
-            bail!("{member} is already running");
-        }
+        ensure!(daemon.pid()?.is_none(), "{member} is already running");
         match member {
             Member::Master | Member::GroupMaster(_) => self.start_master(&daemon, member),
             Member::Server(n) => self.enrol(member).and_then(|()| self.start_server(&daemon, n)),
@@ -328,12 +308,9 @@ impl Cluster {
         if let Some(addr) = self.addr_of(name) {
             return Ok(addr);
         }
-        let port = match self.spec.base_port {
-            Some(base) => base.checked_add(n).ok_or_else(|| {
-                anyhow!("--base-port {base} is too high: {name} needs the port {n} above it")
-            })?,
-            None => free_port(),
-        };
+        let Some(base) = self.spec.base_port else { return Ok(format!("127.0.0.1:{}", free_port())) };
+        let too_high = || format!("--base-port {base} is too high: {name} needs the port {n} above it");
+        let port = base.checked_add(n).with_context(too_high)?;
         Ok(format!("127.0.0.1:{port}"))
     }
 
@@ -357,12 +334,8 @@ impl Cluster {
         }
         args.extend(self.sockets(&daemon.name));
         // Each server stands for a host, as erasure coding requires.
-        if !self
-            .spec
-            .cs_options
-            .iter()
-            .any(|option| option.trim_start_matches("--label=").starts_with("host="))
-        {
+        let is_host_label = |option: &String| option.trim_start_matches("--label=").starts_with("host=");
+        if !self.spec.cs_options.iter().any(is_host_label) {
             args.extend(words(&[&"--label", &format!("host={}", daemon.name)]));
         }
         if let Some(class) = self.spec.classes.iter().cycle().nth(usize::from(n - 1)) {
@@ -389,16 +362,13 @@ impl Cluster {
     }
 
     fn start_mount(&self, daemon: &Daemon) -> anyhow::Result<()> {
-        let at =
-            self.spec.mount.as_ref().ok_or_else(|| anyhow!("this cluster was started without --mount"))?;
+        let at = self.spec.mount.as_ref().context("this cluster was started without --mount")?;
         clear_mount_point(at)?;
         std::fs::create_dir_all(at).with_context(|| at.display().to_string())?;
         let mut args = words(&[&"--master", &self.master_addr()?, &at, &"--foreground"]);
         args.extend(words(&[&"--pid-file", &daemon.pid_file]));
-        let mut options: Vec<String> = self.spec.mount_options.iter().cloned().collect();
-        if self.spec.tcp {
-            options.push("tcp".into());
-        }
+        let tcp = self.spec.tcp.then_some("tcp");
+        let options = Vec::from_iter(self.spec.mount_options.as_deref().into_iter().chain(tcp));
         if !options.is_empty() {
             args.extend(["-o".into(), options.join(",").into()]);
         }
@@ -437,12 +407,9 @@ fn is_mounted(at: &Path) -> anyhow::Result<bool> {
 fn clear_mount_point(at: &Path) -> anyhow::Result<()> {
     let at: PathBuf = std::path::absolute(at)?.components().collect();
     while is_mounted(&at)? {
-        let direct = rustix::mount::unmount(&at, rustix::mount::UnmountFlags::DETACH);
-        if direct.is_err() {
+        if rustix::mount::unmount(&at, rustix::mount::UnmountFlags::DETACH).is_err() {
             let status = Command::new("fusermount3").arg("-uz").arg(&at).status();
-            if !status.is_ok_and(|s| s.success()) {
-                bail!("cannot unmount {}", at.display());
-            }
+            ensure!(status.is_ok_and(|status| status.success()), "cannot unmount {}", at.display());
         }
     }
     Ok(())

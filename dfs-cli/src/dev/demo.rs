@@ -55,8 +55,8 @@ fn demo_policy() -> Policy {
 
 pub(super) fn run(cluster: &Cluster, dir: &Path, is_cold: bool) -> anyhow::Result<()> {
     let up = format!("dfs dev up --dir {}", dir.display());
-    let mount =
-        cluster.mount().with_context(|| format!("the demo needs a mount; run `{up} --mount PATH`"))?;
+    let mount = cluster.spec.mount.as_deref();
+    let mount = mount.with_context(|| format!("the demo needs a mount; run `{up} --mount PATH`"))?;
     let not_running = || format!("the cluster is not running or not mounted; run `{up}`");
     let target = cluster.target().with_context(not_running)?;
     let GoalReport { servers, hosts, .. } =
@@ -228,11 +228,8 @@ impl<'a> Demo<'a> {
         // A stripe takes one replica's share of the reads.
         let readers = replicas.len() + usize::from(chunk.stripe.is_some());
         let (total, each) = (throughput(load), throughput(load / readers.max(1) as u64));
-        let names = if replicas.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", printable(&replicas.join(" ")))
-        };
+        let names = (!replicas.is_empty()).then(|| format!(" ({})", printable(&replicas.join(" "))));
+        let names = names.unwrap_or_default();
         let stripe =
             chunk.stripe.as_ref().map(|stripe| format!(" and {} fragments", stripe.code)).unwrap_or_default();
         let seconds = self.clock.elapsed().as_secs();

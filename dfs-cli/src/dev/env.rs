@@ -30,9 +30,8 @@ pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         ("DFS_WEB_PASSWORD", login.password.into()),
     ];
     if json {
-        return print_json(&BTreeMap::from_iter(
-            variables.iter().map(|(name, value)| (name, value.to_string_lossy())),
-        ));
+        let values = variables.iter().map(|(name, value)| (name, value.to_string_lossy()));
+        return print_json(&BTreeMap::from_iter(values));
     }
     for (name, value) in variables {
         std::io::stdout().write_all(&[b"export ", name.as_bytes(), b"=", &quoted(&value), b"\n"].concat())?;
@@ -57,9 +56,7 @@ pub(super) fn summarise(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
     say!("s3      http://{s3}");
     say!("webhdfs webhdfs://{webhdfs}");
     say!("browser http://{http}/ (user {}, password {password})", login.user);
-    say!(
-        "clients run `eval \"$(dfs dev env --dir {})\"` to export the addresses, key and password",
-        shell_word(dir)
-    );
+    let dir = shell_word(dir);
+    say!("clients run `eval \"$(dfs dev env --dir {dir})\"` to export the addresses, key and password");
     Ok(())
 }

@@ -68,10 +68,8 @@ impl Daemon {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", binary.display()))?;
-        write_atomically(
-            self.supervisor_file.as_ref().unwrap_or(&self.pid_file),
-            child.id().to_string().as_bytes(),
-        )?;
+        let pid_file = self.supervisor_file.as_ref().unwrap_or(&self.pid_file);
+        write_atomically(pid_file, child.id().to_string().as_bytes())?;
         Ok(child)
     }
 
@@ -84,13 +82,13 @@ impl Daemon {
     ) -> anyhow::Result<T> {
         let _waiting = Progress::show(format!("starting {}", self.name));
         let found = Deadline::after(timeout).poll(|| {
-            if let Some(found) = ready()? {
-                return Ok(Some(found));
-            }
-            if let Some(status) = child.try_wait()? {
+            let found = ready()?;
+            if found.is_none()
+                && let Some(status) = child.try_wait()?
+            {
                 return Err(self.failure(&format!("exited during startup ({status})")));
             }
-            Ok(None)
+            Ok(found)
         })?;
         found.ok_or_else(|| self.failure(&format!("is not ready after {timeout:?}")))
     }
@@ -108,8 +106,7 @@ impl Daemon {
     /// Waits for the process to exit, and returns whether it did.
     pub(crate) fn wait_gone(&self, timeout: Duration) -> anyhow::Result<bool> {
         let _waiting = Progress::show(format!("stopping {}", self.name));
-        let gone = Deadline::after(timeout).poll(|| Ok(self.pid()?.is_none().then_some(())))?;
-        Ok(gone.is_some())
+        Deadline::after(timeout).wait_for(|| Ok(self.pid()?.is_none()))
     }
 
     /// Prints the last lines of the daemon's log, and returns an error that names the log file.
@@ -126,21 +123,16 @@ impl Daemon {
 /// once, while a thread that is blocked on a disk still holds the process's files and ports.
 fn runs(pid: Pid, binary: &str) -> bool {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())) else { return false };
-    let stats: Vec<String> = threads
-        .flatten()
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
-        .collect();
-    // "PID (comm) STATE ...": comm is truncated to 15 bytes and may contain any character, so split at the last ')'.
-    let fields = stats.iter().filter_map(|stat| {
-        let (head, tail) = stat.rsplit_once(')')?;
-        Some((head.split_once('(')?.1, tail.trim_start().chars().next()?))
-    });
-    let expected = &binary[..binary.len().min(15)];
-    let mut ours = false;
-    let mut alive = false;
-    for (comm, state) in fields {
-        ours |= comm == expected;
-        alive |= !matches!(state, 'Z' | 'X');
+    let stats = threads.flatten().filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
+    let (expected, mut ours, mut alive) = (&binary[..binary.len().min(15)], false, false);
+    for stat in stats {
+        // "PID (comm) STATE ...": comm is truncated to 15 bytes and may contain any character, so split at the last ')'.
+        if let Some((head, tail)) = stat.rsplit_once(')')
+            && let Some(((_, comm), state)) = head.split_once('(').zip(tail.trim_start().chars().next())
+        {
+            ours |= comm == expected;
+            alive |= !matches!(state, 'Z' | 'X');
+        }
     }
     ours && alive
 }

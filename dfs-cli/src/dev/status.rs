@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::cluster::Cluster;
 use crate::connect::Until;
-use crate::output::{Table, Tone, print_json};
+use crate::output::{Table, Tone, json_or, or_dash};
 
 #[derive(Serialize)]
 struct Process {
@@ -33,21 +33,15 @@ pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         let credential = cluster.credential(member).to_string_lossy().into_owned();
         processes.push(Process { name: daemon.name, state, pid, address, leader, credential });
     }
-    if json {
-        return print_json(&processes);
-    }
-    let mut table = Table::new(&["NAME", "STATE", "PID", "ADDRESS"]);
-    for Process { name, state, pid, address, leader, .. } in processes {
-        let tone = if state == "running" { Tone::Good } else { Tone::Bad };
-        table.row(vec![
-            (name, Tone::Plain),
-            (if leader { format!("{state}, leader") } else { state.to_owned() }, tone),
-            (pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string()), Tone::Plain),
-            (address.unwrap_or_default(), Tone::Plain),
-        ]);
-    }
-    table.print();
-    Ok(())
+    json_or(json, &processes, || {
+        let state = |it: &Process| format!("{}{}", it.state, if it.leader { ", leader" } else { "" });
+        Table::of(&processes)
+            .plain("NAME", |it| &it.name)
+            .toned("STATE", |it| (state(it), if it.state == "running" { Tone::Good } else { Tone::Bad }))
+            .plain("PID", |it| or_dash(it.pid))
+            .plain("ADDRESS", |it| it.address.as_deref().unwrap_or_default())
+            .print();
+    })
 }
 
 /// Returns the address of the master that serves now, without waiting for an election.

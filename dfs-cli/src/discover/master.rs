@@ -72,7 +72,6 @@ fn lookup(endpoint: &Endpoint) -> Vec<SocketAddr> {
     if matches!(endpoint, Endpoint::Literal(_)) {
         return endpoint.socket_addrs().unwrap_or_default();
     }
-    let (endpoint, (sender, receiver)) = (endpoint.clone(), std::sync::mpsc::channel());
-    std::thread::spawn(move || sender.send(endpoint.socket_addrs().unwrap_or_default()).ok());
-    receiver.recv_timeout(LOOKUP_MAX).unwrap_or_default()
+    let endpoint = endpoint.clone();
+    crate::clock::within(LOOKUP_MAX, move || endpoint.socket_addrs().unwrap_or_default()).unwrap_or_default()
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::admin::{
-    ClusterReport, ClusterStatus, ServerList, ServerReports, SessionList, SessionReports,
+    ClusterReport, ClusterStatus, ServerList, ServerReport, ServerReports, SessionList, SessionReports,
 };
-use dfs_proto::conn::CallError;
+use dfs_proto::conn::{CallError, Keyring};
 use dfs_proto::group::{ListMasters, Shortage};
+use dfs_proto::security::CredentialReport;
 use dfs_proto::status::Status;
 
-use super::{Findings, NEEDS_CREDENTIAL, masters, network};
+use super::{Findings, NEEDS_CREDENTIAL, Verdict, advice, good, masters, network, wrong};
 use crate::connect::{NoLeader, Refused, Target};
 use crate::credentials;
 use crate::master::health::is_up;
@@ -24,7 +25,7 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
     let keyring = match target.addr(None).and_then(|_| target.credential()) {
         Ok(credential) => credential.keyring,
         Err(error) => {
-            findings.advice("cluster", format!("{error:#}"), "the cluster checks were skipped");
+            findings.add("cluster", advice(format!("{error:#}"), "the cluster checks were skipped"));
             return None;
         }
     };
@@ -32,59 +33,44 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
         let servers = target.call(&ServerList {}, None)?;
         Ok((status, servers, target.call(&SessionList {}, None)?))
     });
-    match replies {
-        Ok((status, servers, sessions)) => {
-            evaluate(&status, &servers, findings);
-            versions(&status, &servers, &sessions, findings);
-            leftovers(target, &status, findings);
-            record(protection::statements(&status.protection), "protection", findings);
-            record(disks::statements(&status.disks), "disks", findings);
-            let copying = status.disks.count - status.disks.reflinks;
-            if copying > 0 && status.protection.snapshots + status.protection.snapshot_schedules > 0 {
-                let found = format!(
-                    "{copying} of {} lack reflinks, so each snapshot keeps whole chunks there",
-                    status.disks.count
-                );
-                findings.advice("disks", found, "convert them to XFS (docs/guide/disks.md)");
-            }
-            record(storage::statements(&status.storage), "erasure-coding", findings);
-            record(statements(&status.security), "security", findings);
-            if let Some(group) = &status.group {
-                masters::check(target, Some(group), findings);
-            }
-            network::check(
-                &keyring,
-                status.cluster,
-                servers.servers.iter().filter(|server| server.up).collect(),
-                findings,
-            );
-            Some(status)
-        }
-        Err(error) if error.is::<NoLeader>() => {
-            findings.wrong("master", format!("{error:#}"), "the checks of the chunk servers were skipped");
-            masters::check(target, None, findings);
-            None
-        }
+    let (status, servers, sessions) =
+        replies.inspect_err(|error| failed(target, &keyring, error, findings)).ok()?;
+    evaluate(&status, &servers, findings);
+    findings.add("versions", versions(&status, &servers, &sessions));
+    leftovers(target, &status, findings);
+    record(protection::statements(&status.protection), "protection", findings);
+    record(disks::statements(&status.disks), "disks", findings);
+    let (count, copying) = (status.disks.count, status.disks.count - status.disks.reflinks);
+    if copying > 0 && status.protection.snapshots + status.protection.snapshot_schedules > 0 {
+        let found = format!("{copying} of {count} lack reflinks, so each snapshot keeps whole chunks there");
+        findings.add("disks", advice(found, "convert them to XFS (docs/guide/disks.md)"));
+    }
+    record(storage::statements(&status.storage), "erasure-coding", findings);
+    record(statements(&status.security), "security", findings);
+    if let Some(group) = &status.group {
+        masters::check(target, Some(group), findings);
+    }
+    let running = servers.servers.iter().filter(|server| server.up).collect();
+    network::check(&keyring, status.cluster, running, findings);
+    Some(status)
+}
+
+/// Reports why the master's reports are unavailable.
+fn failed(target: &Target, keyring: &Keyring, error: &anyhow::Error, findings: &mut Findings) {
+    if error.is::<NoLeader>() {
+        findings.add("master", wrong(format!("{error:#}"), "the checks of the chunk servers were skipped"));
+        masters::check(target, None, findings);
+    } else if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) {
         // A client's machine is healthy, although its credential cannot read the cluster's status.
-        Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
-            findings.good("master", "accepts this machine's credential");
-            findings.good("cluster", format!("not checked from here; {NEEDS_CREDENTIAL}"));
-            None
-        }
+        findings.add("master", good("accepts this machine's credential"));
+        findings.add("cluster", good(format!("not checked from here; {NEEDS_CREDENTIAL}")));
+    } else if error.is::<Refused>() && keyring.identity().is_none() {
         // A chunk server's machine is healthy too, although commands cannot use its credential.
-        Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
-            findings.good("cluster", format!("is secure, and not checked from here; {NEEDS_CREDENTIAL}"));
-            None
-        }
-        Err(error) if error.is::<Refused>() => {
-            findings.wrong("credential", error.to_string(), "see docs/guide/security.md");
-            None
-        }
-        Err(error) => {
-            let todo = "check the master's address and the firewall";
-            findings.wrong("master", format!("{error:#}"), todo);
-            None
-        }
+        findings.add("cluster", good(format!("is secure, and not checked from here; {NEEDS_CREDENTIAL}")));
+    } else if error.is::<Refused>() {
+        findings.add("credential", wrong(error.to_string(), "see docs/guide/security.md"));
+    } else {
+        findings.add("master", wrong(format!("{error:#}"), "check the master's address and the firewall"));
     }
 }
 
@@ -92,75 +78,61 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
 fn record(statements: impl IntoIterator<Item = Statement>, page: &str, findings: &mut Findings) {
     for Statement { label, text, remedy } in statements {
         match remedy {
-            Some(remedy) => findings.advice(label, text, &format!("{remedy} (docs/guide/{page}.md)")),
-            None => findings.good(label, text),
+            Some(remedy) => findings.add(label, advice(text, format!("{remedy} (docs/guide/{page}.md)"))),
+            None => findings.add(label, good(text)),
         }
     }
 }
 
 fn evaluate(status: &ClusterReport, servers: &ServerReports, findings: &mut Findings) {
-    match &status.hold {
-        Some(why) => findings.wrong(
-            "master",
-            format!("is on hold: {why}"),
-            "run `dfs recover`; see docs/guide/disaster-recovery.md",
-        ),
-        None => findings.good("master", format!("serves cluster {}", status.cluster)),
-    }
+    let verdict = match &status.hold {
+        Some(why) => {
+            wrong(format!("is on hold: {why}"), "run `dfs recover`; see docs/guide/disaster-recovery.md")
+        }
+        None => good(format!("serves cluster {}", status.cluster)),
+    };
+    findings.add("master", verdict);
     for master in &status.master_resources {
         let (subject, found) =
             (format!("resources of master {}", master.name), resources::describe(&master.resources));
         let shortages = master.resources.shortages();
         if shortages.is_empty() {
-            findings.good(&subject, &found);
+            findings.add(&subject, good(&found));
         }
         for shortage in shortages {
-            let report = if shortage == Shortage::DiskFull { Findings::wrong } else { Findings::advice };
-            report(findings, &subject, format!("{}: {found}", shortage.text()), shortage.remedy());
+            let verdict = if shortage == Shortage::DiskFull { wrong } else { advice };
+            findings.add(&subject, verdict(format!("{}: {found}", shortage.text()), shortage.remedy()));
         }
     }
     for server in servers.servers.iter().filter(|server| !server.is_gone()) {
-        let subject = format!("server {}", server.name);
-        let failed = server.disks.iter().find_map(|disk| Some((&disk.path, disk.failed.as_ref()?)));
-        match failed {
-            _ if server.waiting => {
-                findings.advice(&subject, "is waiting for the master's hold to end", "run `dfs recover`")
-            }
-            _ if !server.up && server.maintenance_ms.is_some() => {
-                findings.good(&subject, "is down for maintenance")
-            }
-            _ if !server.up => findings.wrong(
-                &subject,
-                "is down",
-                "start the server, or remove it if it is lost; see docs/guide/operations.md",
-            ),
-            Some((path, why)) => findings.wrong(
-                &subject,
-                format!("disk {path} failed: {why}"),
-                "replace the disk; see docs/guide/operations.md",
-            ),
-            None => match server.disks.iter().find(|disk| disk.slow) {
-                Some(disk) => findings.advice(
-                    &subject,
-                    format!("disk {} is slow: a read takes {} ms", disk.path, disk.latency_us / 1000),
-                    "check its SMART data, and replace it if this lasts; see docs/guide/operations.md",
-                ),
-                None => findings.good(&subject, "is up with no failed disks"),
-            },
-        }
+        findings.add(format!("server {}", server.name), server_state(server));
     }
     // Servers cannot report their replicas during a hold.
     if status.hold.is_none() {
-        chunks(status, findings);
+        findings.add("chunks", chunks(status));
     }
 }
 
-fn versions(
-    status: &ClusterReport,
-    servers: &ServerReports,
-    sessions: &SessionReports,
-    findings: &mut Findings,
-) {
+fn server_state(server: &ServerReport) -> Verdict {
+    let guided = |todo| format!("{todo}; see docs/guide/operations.md");
+    if server.waiting {
+        advice("is waiting for the master's hold to end", "run `dfs recover`")
+    } else if !server.up && server.maintenance_ms.is_some() {
+        good("is down for maintenance")
+    } else if !server.up {
+        wrong("is down", guided("start the server, or remove it if it is lost"))
+    } else if let Some((path, why)) = server.disks.iter().find_map(|it| Some((&it.path, it.failed.as_ref()?)))
+    {
+        wrong(format!("disk {path} failed: {why}"), guided("replace the disk"))
+    } else if let Some(disk) = server.disks.iter().find(|disk| disk.slow) {
+        let found = format!("disk {} is slow: a read takes {} ms", disk.path, disk.latency_us / 1000);
+        advice(found, guided("check its SMART data, and replace it if this lasts"))
+    } else {
+        good("is up with no failed disks")
+    }
+}
+
+fn versions(status: &ClusterReport, servers: &ServerReports, sessions: &SessionReports) -> Verdict {
     /// The most machines that are named per version.
     const NAMED: usize = 8;
     let ours = env!("CARGO_PKG_VERSION");
@@ -172,32 +144,24 @@ fn versions(
         }
         None => all.push((&status.version, "master".to_owned())),
     }
-    all.extend(
-        servers
-            .servers
-            .iter()
-            .filter(|server| server.up)
-            .map(|server| (server.version.as_str(), format!("chunk server {}", server.name))),
-    );
+    let running = servers.servers.iter().filter(|server| server.up);
+    all.extend(running.map(|server| (server.version.as_str(), format!("chunk server {}", server.name))));
     let clients = || sessions.sessions.iter().filter(|session| session.connected);
     all.extend(clients().map(|session| (version_of(session), format!("client {}", session.name))));
     let mut names: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     all.into_iter().for_each(|(version, name)| names.entry(version).or_default().push(name));
     if names.len() == 1 {
         let clients = counted(clients().count() as u64, "client", "clients");
-        return findings.good("versions", format!("all {ours} (masters, chunk servers and {clients})"));
+        return good(format!("all {ours} (masters, chunk servers and {clients})"));
     }
     let listed = |(version, names): (&&str, &Vec<String>)| {
-        let more = names
-            .len()
-            .checked_sub(NAMED + 1)
-            .map(|rest| format!(" and {} more", rest + 1))
-            .unwrap_or_default();
-        format!("{version}: {}{more}", names[..names.len().min(NAMED)].join(", "))
+        let (named, rest) = names.split_at(names.len().min(NAMED));
+        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        format!("{version}: {}{more}", named.join(", "))
     };
     let todo =
         "upgrade the masters first, then the chunk servers, then the clients; see docs/guide/install.md";
-    findings.advice("versions", names.iter().map(listed).collect::<Vec<_>>().join("; "), todo);
+    advice(names.iter().map(listed).collect::<Vec<_>>().join("; "), todo)
 }
 
 /// Reports the credentials of former masters. Only an admin can list them.
@@ -206,18 +170,15 @@ fn leftovers(target: &Target, status: &ClusterReport, findings: &mut Findings) {
         return;
     };
     let (Ok(all), Ok(group)) = (credentials::fetch(&conn), conn.call(&ListMasters {})) else { return };
-    for credential in leftovers::find(&all, &group, None) {
-        let found = format!(
-            "{} credential of {}, which no master of the group uses",
-            credential.role, credential.name
-        );
-        let todo =
-            format!("unless that machine is about to join, run `dfs credential revoke {}`", credential.id);
-        findings.advice(&format!("leftover credential {}", credential.id), found, &todo);
+    for CredentialReport { id, role, name, .. } in leftovers::find(&all, &group, None) {
+        let found = format!("{role} credential of {name}, which no master of the group uses");
+        let todo = format!("unless that machine is about to join, run `dfs credential revoke {id}`");
+        findings.add(format!("leftover credential {id}"), advice(found, todo));
     }
 }
 
-fn chunks(status: &ClusterReport, findings: &mut Findings) {
+/// Returns the worst problem of the chunks.
+fn chunks(status: &ClusterReport) -> Verdict {
     let worst = [
         (
             status.chunks_unavailable,
@@ -241,7 +202,7 @@ fn chunks(status: &ClusterReport, findings: &mut Findings) {
         ),
     ];
     match worst.into_iter().find(|(count, ..)| *count > 0) {
-        Some((count, subject, todo)) => findings.wrong("chunks", format!("{count} {subject}"), todo),
-        None => findings.good("chunks", format!("all {} at their goal", status.chunks)),
+        Some((count, subject, todo)) => wrong(format!("{count} {subject}"), todo),
+        None => good(format!("all {} at their goal", status.chunks)),
     }
 }

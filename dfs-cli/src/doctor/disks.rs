@@ -15,7 +15,7 @@ use dfs_proto::units::ChunkSize;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Findings, processes};
+use super::{Findings, Verdict, advice, good, processes, wrong};
 use crate::output::bytes;
 use crate::programs::print_config;
 
@@ -54,28 +54,27 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
         let Options { disk: disks, listen, trust_syncfs } = match options("dfs-chunkserver", &file) {
             Ok(options) => options,
             Err(error) => {
-                findings.wrong(
-                    &subject,
-                    error.to_string(),
-                    "correct the file; the server cannot start with it",
-                );
+                let todo = "correct the file; the server cannot start with it";
+                findings.add(&subject, wrong(error.to_string(), todo));
                 continue;
             }
         };
-        findings.good(&subject, format!("is valid (disks: {})", disks.len()));
+        findings.add(&subject, good(format!("is valid (disks: {})", disks.len())));
         if !trust_syncfs {
             super::kernel::require(Feature::SyncfsErrors, &subject, findings);
         }
-        processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER, findings);
+        let port = processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER);
+        findings.add(format!("port {listen}"), port);
         let writable = writable(etc, &name);
         let table = std::fs::read(etc.join("fstab")).unwrap_or_default();
         for disk in disks {
+            let subject = format!("disk {}", disk.display());
             if let Some(at) = dfs_daemon::fstab::missing_mount(&table, &disk) {
                 let todo = format!("run `mount {}`, and restart {UNIT}{name}", at.display());
-                findings.wrong(&format!("disk {}", disk.display()), "is not mounted", &todo);
+                findings.add(subject, wrong("is not mounted", todo));
                 continue;
             }
-            check_disk(&name, &disk, user, &writable, cluster, findings);
+            findings.add(subject, check_disk(&name, &disk, user, &writable, cluster));
             check_features(&disk, status.map_or(ChunkSize::DEFAULT, |status| status.chunk_size), findings);
         }
     }
@@ -84,13 +83,11 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
 /// Returns each instance's name and configuration file.
 pub(crate) fn files(dir: &Path) -> Vec<(String, PathBuf)> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut files: Vec<(String, PathBuf)> = entries
-        .filter_map(|entry| {
-            let file = entry.file_name();
-            let name = file.to_str()?.strip_prefix("chunkserver-")?.strip_suffix(".toml")?.to_owned();
-            Some((name, entry.path()))
-        })
-        .collect();
+    let mut files = Vec::from_iter(entries.filter_map(|entry| {
+        let file = entry.file_name();
+        let name = file.to_str()?.strip_prefix("chunkserver-")?.strip_suffix(".toml")?.to_owned();
+        Some((name, entry.path()))
+    }));
     files.sort();
     files
 }
@@ -111,58 +108,36 @@ fn check_disk(
     user: Option<u32>,
     writable: &[PathBuf],
     cluster: Option<ClusterId>,
-    findings: &mut Findings,
-) {
-    let subject = format!("disk {}", disk.display());
-    let meta = match std::fs::metadata(disk) {
-        Ok(meta) => meta,
-        Err(error) => {
-            return findings.wrong(
-                &subject,
-                error.to_string(),
-                "mount the disk, or remove it from the configuration",
-            );
-        }
+) -> Verdict {
+    let (path, owner) = match std::fs::metadata(disk) {
+        Ok(meta) => (disk.display(), meta.uid()),
+        Err(error) => return wrong(error.to_string(), "mount the disk, or remove it from the configuration"),
     };
     if let Some(fs) = unsupported_filesystem(disk) {
-        return findings.wrong(&subject, format!("is on {fs}"), "use XFS, btrfs or ext4");
+        return wrong(format!("is on {fs}"), "use XFS, btrfs or ext4");
     }
     if !writable.iter().any(|dir| disk.starts_with(dir)) {
-        let todo =
-            format!("run `systemctl edit {UNIT}{name}` and add [Service] ReadWritePaths={}", disk.display());
-        return findings.wrong(&subject, "is read-only for the systemd unit", &todo);
+        let todo = format!("run `systemctl edit {UNIT}{name}` and add [Service] ReadWritePaths={path}");
+        return wrong("is read-only for the systemd unit", todo);
     }
-    if let Some(user) = user.filter(|user| *user != meta.uid()) {
+    if let Some(user) = user.filter(|user| *user != owner) {
+        let (found, chown) =
+            (format!("belongs to user {owner}, not {user}"), format!("`chown {USER}: {path}`"));
         if label(disk).is_none() && !dfs_daemon::fstab::is_mount_point(disk) {
-            let todo = format!(
-                "mount the disk. Only if this is meant to be a plain directory, run `chown {USER}: {}`",
-                disk.display()
-            );
-            return findings.wrong(
-                &subject,
-                format!("is not mounted, and belongs to user {}, not {user}", meta.uid()),
-                &todo,
-            );
+            let todo = format!("mount the disk. Only if this is meant to be a plain directory, run {chown}");
+            return wrong(format!("is not mounted, and {found}"), todo);
         }
-        let todo = format!("mount the disk, then run `chown {USER}: {}`", disk.display());
-        return findings.wrong(&subject, format!("belongs to user {}, not {user}", meta.uid()), &todo);
+        return wrong(found, format!("mount the disk, then run {chown}"));
     }
-    match (label(disk), cluster) {
-        (Some(label), Some(cluster)) if label.cluster != cluster => {
-            let found = format!("belongs to cluster {}, but the master serves {cluster}", label.cluster);
-            return findings.wrong(
-                &subject,
-                found,
-                "correct `master` in the configuration, or use an empty disk",
-            );
-        }
-        (Some(_) | None, _) => {}
+    if let Some((label, cluster)) = label(disk).zip(cluster).filter(|(label, ours)| label.cluster != *ours) {
+        let found = format!("belongs to cluster {}, but the master serves {cluster}", label.cluster);
+        return wrong(found, "correct `master` in the configuration, or use an empty disk");
     }
     if disk.parent().is_some_and(|above| device_of(above) == device_of(disk)) {
         let todo = "mount a dedicated disk; other applications can fill a shared filesystem";
-        return findings.advice(&subject, "is not a mount point", todo);
+        return advice("is not a mount point", todo);
     }
-    findings.good(&subject, "is usable");
+    good("is usable")
 }
 
 /// Explains what the disk's filesystem does with snapshots, and whether btrfs compresses.
@@ -170,17 +145,14 @@ fn check_features(disk: &Path, chunk_size: ChunkSize, findings: &mut Findings) {
     let Some(traits) = traits(disk) else { return };
     let subject = |feature| format!("{feature} on {}", disk.display());
     if !traits.reflinks {
-        findings.advice(
-            &subject("reflinks"),
-            format!("not supported, so {}", snapshot_cost(chunk_size)),
-            USE_XFS,
-        );
+        let found = format!("not supported, so {}", snapshot_cost(chunk_size));
+        findings.add(subject("reflinks"), advice(found, USE_XFS));
     }
     if traits.compresses {
-        findings.good(&subject("compression"), "is on");
+        findings.add(subject("compression"), good("is on"));
     } else if traits.is_btrfs {
         let todo = "to compress new data, mount the disk with the option compress-force=zstd:1; see docs/guide/disks.md";
-        findings.advice(&subject("compression"), "is off, although btrfs offers it", todo);
+        findings.add(subject("compression"), advice("is off, although btrfs offers it", todo));
     }
 }
 
@@ -194,12 +166,8 @@ pub(crate) fn snapshot_cost(chunk_size: ChunkSize) -> String {
     format!("each snapshot keeps a full copy of every changed chunk: up to {size} for one changed byte")
 }
 
-fn magic(disk: &Path) -> Option<u64> {
-    u64::try_from(rustix::fs::statfs(disk).ok()?.f_type).ok()
-}
-
 pub(crate) fn unsupported_filesystem(disk: &Path) -> Option<&'static str> {
-    let kind = magic(disk)?;
+    let kind = u64::try_from(rustix::fs::statfs(disk).ok()?.f_type).ok()?;
     UNSUPPORTED.iter().find(|(magic, _)| *magic == kind).map(|(_, name)| *name)
 }
 
@@ -211,11 +179,9 @@ pub(crate) fn label(disk: &Path) -> Option<Label> {
 pub(crate) fn writable(etc: &Path, name: &str) -> Vec<PathBuf> {
     let mut dirs = vec![PathBuf::from(DEFAULT_DISK_DIR)];
     for unit in [format!("{UNIT}{name}.service.d"), format!("{UNIT}.service.d")] {
-        let drop_ins =
-            std::fs::read_dir(etc.join("systemd/system").join(unit)).into_iter().flatten().flatten();
-        for file in
-            drop_ins.map(|entry| entry.path()).filter(|path| path.extension() == Some(OsStr::new("conf")))
-        {
+        let entries = std::fs::read_dir(etc.join("systemd/system").join(unit));
+        let drop_ins = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+        for file in drop_ins.filter(|path| path.extension() == Some(OsStr::new("conf"))) {
             dirs.extend(paths(&std::fs::read_to_string(file).unwrap_or_default()));
         }
     }

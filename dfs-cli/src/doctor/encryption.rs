@@ -6,7 +6,7 @@ use dfs_daemon::encryption::is_encrypted;
 use dfs_proto::admin::ClusterReport;
 use serde::Deserialize;
 
-use super::{Findings, disks};
+use super::{Findings, advice, disks, good, wrong};
 use crate::output::shown;
 
 const ADVICE: &str = "move it to a LUKS volume, as in docs/guide/encryption.md";
@@ -51,13 +51,12 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, caches: &[PathBu
     places.extend(swaps.map(|name| Place::at("swap", name.as_ref(), false)));
     for Place { subject, encrypted, is_required } in places {
         let found = if encrypted.is_some() { "is not encrypted" } else { "is not known to be encrypted" };
-        match encrypted {
-            Some(true) => findings.good(&subject, "is encrypted"),
-            _ if is_required => {
-                findings.wrong(&subject, format!("{found}, so require-encryption refuses it"), ADVICE)
-            }
-            _ => findings.advice(&subject, format!("{found}, unlike other parts of the cluster"), ADVICE),
-        }
+        let verdict = match encrypted {
+            Some(true) => good("is encrypted"),
+            _ if is_required => wrong(format!("{found}, so require-encryption refuses it"), ADVICE),
+            _ => advice(format!("{found}, unlike other parts of the cluster"), ADVICE),
+        };
+        findings.add(subject, verdict);
     }
 }
 

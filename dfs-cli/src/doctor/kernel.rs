@@ -3,29 +3,26 @@
 use dfs_daemon::kernel::{Feature, Kernel};
 use dfs_daemon::memory;
 
-use super::Findings;
+use super::{Findings, advice, good, wrong};
 
 const WHAT: &str = "kernel";
 
 pub(super) fn check(kernel: &Kernel, findings: &mut Findings) {
     let machine = format!("{kernel} on {}, with pages of {} KiB", std::env::consts::ARCH, page_size() >> 10);
     if kernel.is_supported() {
-        findings.good(WHAT, machine);
+        findings.add(WHAT, good(machine));
     } else {
-        findings.advice(
-            WHAT,
-            format!("{machine}, is older than the tested kernels"),
-            "use Linux 5.10 or later",
-        );
+        let found = format!("{machine}, is older than the tested kernels");
+        findings.add(WHAT, advice(found, "use Linux 5.10 or later"));
     }
     // Only a role that is configured here makes this an error.
     for feature in Feature::ALL.into_iter().filter(|feature| !kernel.has(*feature)) {
         let found = format!("{kernel} {}", feature.lack());
-        findings.advice(WHAT, found, &format!("for that role only, {}", feature.remedy()));
+        findings.add(WHAT, advice(found, format!("for that role only, {}", feature.remedy())));
     }
     if !memory::kernel_knows_io_flushers() {
         let found = format!("{kernel} lacks PR_SET_IO_FLUSHER, so a mount beside a chunk server can stall");
-        findings.advice(WHAT, found, "run them on separate machines, or use Linux 5.10 or later");
+        findings.add(WHAT, advice(found, "run them on separate machines, or use Linux 5.10 or later"));
     }
 }
 
@@ -33,7 +30,7 @@ pub(super) fn check(kernel: &Kernel, findings: &mut Findings) {
 pub(super) fn require(feature: Feature, subject: &str, findings: &mut Findings) {
     let kernel = Kernel::running();
     if !kernel.has(feature) {
-        findings.wrong(subject, format!("cannot start on {kernel}"), feature.remedy());
+        findings.add(subject, wrong(format!("cannot start on {kernel}"), feature.remedy()));
     }
 }
 
@@ -42,9 +39,9 @@ pub(super) fn mount_limits(subject: &str, limits: &[String], findings: &mut Find
     let is_supported = Kernel::running().is_supported();
     for limit in limits {
         if is_supported {
-            findings.good(subject, limit);
+            findings.add(subject, good(limit));
         } else {
-            findings.advice(subject, limit, "use a later kernel if applications need that");
+            findings.add(subject, advice(limit, "use a later kernel if applications need that"));
         }
     }
 }

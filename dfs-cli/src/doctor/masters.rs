@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dfs_proto::conn::{Endpoint, PeerAddr, endpoint_of};
 use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 
-use super::{Findings, NEEDS_CREDENTIAL};
+use super::{Findings, NEEDS_CREDENTIAL, Verdict, advice, good, wrong};
 use crate::connect::{Survey, Target, Until};
 use crate::master::health::{even_voters, fault, has_quorum, is_up, label, summary};
 
@@ -16,7 +16,8 @@ pub(super) fn check(target: &Target, report: Option<&GroupReport>, findings: &mu
     let survey = match target.survey(Until::All) {
         Ok(survey) => survey,
         Err(error) => {
-            return findings.wrong("masters", format!("not checked: {error:#}"), "run the command again");
+            let found = format!("not checked: {error:#}");
+            return findings.add("masters", wrong(found, "run the command again"));
         }
     };
     let Some(report) = report.cloned().or_else(|| survey.report()) else { return };
@@ -27,116 +28,89 @@ pub(super) fn check(target: &Target, report: Option<&GroupReport>, findings: &mu
             state(member, findings);
         }
         if is_up(member) || !report.serving {
-            reachability(member, &survey, findings);
+            findings.add(format!("port of master {}", label(member)), reachability(member, &survey));
         }
     }
-    shared_hosts(&report, |member| host_of(member, &survey), findings);
+    shared_hosts(&report, &survey, findings);
 }
 
 fn quorum(report: &GroupReport, findings: &mut Findings) {
     let (found, voters) = (summary(report), report.voters().count());
-    if report.serving && report.failures_tolerated() > 0 {
-        findings.good("quorum", found);
+    let verdict = if report.serving && report.failures_tolerated() > 0 {
+        good(found)
     } else if report.serving {
-        findings.advice("quorum", found, &format!("failover needs three voters that are up; {GUIDE}"));
+        advice(found, format!("failover needs three voters that are up; {GUIDE}"))
     } else if has_quorum(report) {
-        findings.wrong(
-            "quorum",
-            found,
-            "check the firewall and the masters' `advertise` addresses, and read their logs",
-        );
+        wrong(found, "check the firewall and the masters' `advertise` addresses, and read their logs")
     } else {
         let todo = "start the unreachable masters; if they are permanently lost, see docs/guide/disaster-recovery.md";
-        findings.wrong("quorum", found, todo);
-    }
+        wrong(found, todo)
+    };
+    findings.add("quorum", verdict);
     if voters.is_multiple_of(2) {
-        findings.advice("voters", even_voters(voters), &format!("join or remove one master; {GUIDE}"));
+        findings.add("voters", advice(even_voters(voters), format!("join or remove one master; {GUIDE}")));
     }
     if report.election_backoff_ms > 0 {
         let found =
             format!("terms keep failing, so a failover now takes over {} ms", report.election_timeout_ms);
-        findings.advice(
-            "elections",
-            found,
-            &format!("check the masters for overload and packet loss; {GUIDE}"),
-        );
+        let todo = format!("check the masters for overload and packet loss; {GUIDE}");
+        findings.add("elections", advice(found, todo));
     }
 }
 
 fn state(member: &MasterReport, findings: &mut Findings) {
-    let subject = format!("master {}", label(member));
-    match (fault(member), member.role) {
+    let verdict = match (fault(member), member.role) {
         (Some(fault), _) if !is_up(member) => {
-            findings.wrong(&subject, fault, &format!("start it, or replace it if it is lost; {GUIDE}"));
+            wrong(fault, format!("start it, or replace it if it is lost; {GUIDE}"))
         }
-        (Some(fault), _) if member.trouble.is_some() => findings.wrong(&subject, fault, "read its log"),
+        (Some(fault), _) if member.trouble.is_some() => wrong(fault, "read its log"),
         (Some(fault), _) => {
-            let behind =
-                member.behind.map(|records| format!(", {records} records behind")).unwrap_or_default();
-            findings.advice(
-                &subject,
-                fault + &behind,
-                "if this persists, check its disk and its network link",
-            );
+            let behind = member.behind.map(|count| format!(", {count} records behind")).unwrap_or_default();
+            advice(fault + &behind, "if this persists, check its disk and its network link")
         }
         (None, MasterRole::Learner) => {
             let todo = "learners are promoted only when that makes the number of voters 3 or 5";
-            findings.advice(&subject, "is a learner and does not vote", todo);
+            advice("is a learner and does not vote", todo)
         }
-        (None, MasterRole::Leader) => findings.good(&subject, "is the leader"),
-        (None, MasterRole::Follower) => findings.good(&subject, "is a follower and up to date"),
-    }
+        (None, MasterRole::Leader) => good("is the leader"),
+        (None, MasterRole::Follower) => good("is a follower and up to date"),
+    };
+    findings.add(format!("master {}", label(member)), verdict);
 }
 
-fn reachability(member: &MasterReport, survey: &Survey, findings: &mut Findings) {
-    let (subject, at) = (format!("port of master {}", label(member)), &member.address);
+fn reachability(member: &MasterReport, survey: &Survey) -> Verdict {
+    let at = &member.address;
     let todo = "check that it runs, the firewall, and that its `advertise` leads to it from every machine";
     match survey.at(member) {
-        Some(Ok(reply)) if reply.report.me == member.id => {
-            findings.good(&subject, format!("{at} is reachable from this machine"));
-        }
-        Some(Ok(_)) => findings.wrong(&subject, format!("{at} leads to another process"), todo),
-        Some(Err(why)) if why.is_refusal => {
-            findings.advice(&subject, format!("not checked: {why}"), NEEDS_CREDENTIAL)
-        }
-        Some(Err(why)) => findings.wrong(&subject, why.to_string(), todo),
-        None => {
-            findings.advice(&subject, "not checked: the members changed meanwhile", "run the command again")
-        }
+        Some(Ok(it)) if it.report.me == member.id => good(format!("{at} is reachable from this machine")),
+        Some(Ok(_)) => wrong(format!("{at} leads to another process"), todo),
+        Some(Err(why)) if why.is_refusal => advice(format!("not checked: {why}"), NEEDS_CREDENTIAL),
+        Some(Err(why)) => wrong(why.to_string(), todo),
+        None => advice("not checked: the members changed meanwhile", "run the command again"),
     }
 }
 
 /// Returns the IP address at which the member replied, or else the host of its advertised address.
 fn host_of(member: &MasterReport, survey: &Survey) -> Option<String> {
-    let reached = survey.at(member).and_then(|outcome| outcome.as_ref().ok());
-    match reached
-        .map(|reply| Endpoint::Literal(reply.addr.clone()))
-        .or_else(|| endpoint_of(&member.address))?
-    {
+    let reached = survey.at(member).and_then(|it| Some(Endpoint::Literal(it.as_ref().ok()?.addr.clone())));
+    match reached.or_else(|| endpoint_of(&member.address))? {
         Endpoint::Literal(PeerAddr::Tcp(addr)) => Some(addr.ip().to_string()),
         Endpoint::Literal(PeerAddr::Unix(_)) => None,
         Endpoint::Name(host, _) => Some(host),
     }
 }
 
-fn shared_hosts(
-    report: &GroupReport,
-    host_of: impl Fn(&MasterReport) -> Option<String>,
-    findings: &mut Findings,
-) {
+fn shared_hosts(report: &GroupReport, survey: &Survey, findings: &mut Findings) {
     let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for member in &report.masters {
-        if let Some(host) = host_of(member) {
+        if let Some(host) = host_of(member, survey) {
             hosts.entry(host).or_default().push(label(member));
         }
     }
     for (host, members) in hosts.iter().filter(|(_, members)| members.len() > 1) {
         let found = format!("{} share the host {host}", members.join(", "));
-        findings.advice(
-            "masters",
-            found,
-            "run each master on its own machine, so that they fail independently",
-        );
+        let todo = "run each master on its own machine, so that they fail independently";
+        findings.add("masters", advice(found, todo));
     }
 }
 

@@ -1,14 +1,12 @@
 //! Checks the connections from this machine to each chunk server, and between the chunk servers.
 
-use std::thread;
-
 use dfs_proto::admin::ServerReport;
 use dfs_proto::conn::Keyring;
 use dfs_proto::control::{PROBES_MAX, ProbePeers};
 use dfs_proto::ids::{BootId, ClusterId};
 
-use super::{Findings, NEEDS_CREDENTIAL};
-use crate::connect::{Connection, Refused, chunk_server};
+use super::{Findings, NEEDS_CREDENTIAL, advice, good, wrong};
+use crate::connect::{Connection, Refused, chunk_server, in_parallel};
 
 const REMEDY: &str =
     "check the firewall, and that the server's `advertise` leads to that server from every machine";
@@ -28,19 +26,11 @@ pub(super) fn check(
     findings: &mut Findings,
 ) {
     servers.sort_by(|one, other| one.name.cmp(&other.name));
-    let reach = |server: &ServerReport| {
-        let (conn, _) = chunk_server(&server.addr.tcp, Some(cluster), keyring)?;
-        anyhow::ensure!(
-            conn.name() == server.name,
-            "{} leads to the server {}",
-            server.addr.tcp,
-            conn.name()
-        );
+    let replies = in_parallel(&servers, |server| {
+        let (conn, at) = (chunk_server(&server.addr.tcp, Some(cluster), keyring)?, &server.addr.tcp);
+        let found = &conn.welcome.name;
+        anyhow::ensure!(*found == server.name, "{at} leads to the server {found}");
         Ok(Reached { boot: conn.boot(), peers: probe(&conn, &servers) })
-    };
-    let replies: Vec<anyhow::Result<Reached>> = thread::scope(|scope| {
-        let threads: Vec<_> = servers.iter().map(|server| scope.spawn(move || reach(server))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a probe does not panic")).collect()
     });
     let boots: Vec<Option<BootId>> = replies.iter().map(|reply| reply.as_ref().ok()?.boot).collect();
     for (server, reply) in servers.iter().zip(replies) {
@@ -48,18 +38,16 @@ pub(super) fn check(
         match reply {
             // The admin of the leader's Unix socket is unknown to chunk servers.
             Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
-                findings.advice(&subject, "not checked: this command has no credential", NEEDS_CREDENTIAL);
+                let found = "not checked: this command has no credential";
+                findings.add(subject, advice(found, NEEDS_CREDENTIAL));
             }
-            Err(error) => findings.wrong(&subject, format!("{error:#}"), REMEDY),
+            Err(error) => findings.add(subject, wrong(format!("{error:#}"), REMEDY)),
             Ok(Reached { boot, .. }) if boots.iter().filter(|other| **other == boot).count() > 1 => {
-                findings.wrong(
-                    &subject,
-                    format!("{at} and another server's address lead to the same process"),
-                    REMEDY,
-                );
+                let found = format!("{at} and another server's address lead to the same process");
+                findings.add(subject, wrong(found, REMEDY));
             }
             Ok(reached) => {
-                findings.good(&subject, format!("{at} is reachable from this machine"));
+                findings.add(subject, good(format!("{at} is reachable from this machine")));
                 if servers.len() > 1 {
                     judge_peers(server, reached, &servers, &boots, findings);
                 }
@@ -89,7 +77,7 @@ fn judge_peers(
     let results = match reached.peers {
         Ok(results) => results,
         Err(error) => {
-            return findings.wrong(&subject, format!("not checked: {error:#}"), "read the server's log");
+            return findings.add(&subject, wrong(format!("not checked: {error:#}"), "read the server's log"));
         }
     };
     let mut all_reached = true;
@@ -102,9 +90,10 @@ fn judge_peers(
             Err(why) => why,
         };
         all_reached = false;
-        findings.wrong(&subject, format!("cannot reach {} at {}: {why}", peer.name, peer.addr.tcp), REMEDY);
+        let found = format!("cannot reach {} at {}: {why}", peer.name, peer.addr.tcp);
+        findings.add(&subject, wrong(found, REMEDY));
     }
     if all_reached {
-        findings.good(&subject, "reaches all other servers that are up");
+        findings.add(subject, good("reaches all other servers that are up"));
     }
 }

@@ -11,7 +11,7 @@ use dfs_daemon::sockets::listeners;
 use dfs_proto::conn::{Endpoint, port};
 use serde::Deserialize;
 
-use super::Findings;
+use super::{Findings, Verdict, advice, good, wrong};
 use crate::discover::{gateway_certificates, processes};
 
 /// The programs to check, with the descriptor limit that each needs on a busy machine. That is the limit of its unit,
@@ -46,44 +46,39 @@ pub(super) fn master(etc: &Path, findings: &mut Findings) {
     if !file.exists() {
         return;
     }
+    let subject = file.display().to_string();
     match super::disks::options::<Master>("dfs-master", &file) {
         Ok(Master { data, listen }) if data.join("cluster.json").exists() => {
-            super::kernel::require(Feature::FsyncErrors, &file.display().to_string(), findings);
-            port("dfs-master", &file, &listen, port::MASTER, findings);
+            super::kernel::require(Feature::FsyncErrors, &subject, findings);
+            findings.add(format!("port {listen}"), port("dfs-master", &file, &listen, port::MASTER));
         }
         Ok(_) => {}
-        Err(error) => findings.wrong(
-            &file.display().to_string(),
-            error.to_string(),
-            "correct the file; the master cannot start with it",
-        ),
+        Err(error) => {
+            let todo = "correct the file; the master cannot start with it";
+            findings.add(subject, wrong(error.to_string(), todo));
+        }
     }
 }
 
 /// Checks that `daemon`, which is configured in `file`, has or can get its listen port. It does not bind the port,
 /// because a daemon that starts at that moment would fail.
-pub(super) fn port(daemon: &str, file: &Path, listen: &str, default_port: u16, findings: &mut Findings) {
-    let subject = format!("port {listen}");
+pub(super) fn port(daemon: &str, file: &Path, listen: &str, default_port: u16) -> Verdict {
+    let file = file.display();
     let listen = match local_addr(listen, default_port) {
         Ok(addr) => addr,
-        Err(error) => {
-            let todo = format!("set `listen` to a local address in {}", file.display());
-            return findings.wrong(&subject, error.to_string(), &todo);
-        }
+        Err(error) => return wrong(error.to_string(), format!("set `listen` to a local address in {file}")),
     };
     let Some(socket) = listeners(listen.port()).next() else {
-        let todo =
-            format!("{} configures a {daemon} that is not running; start it if needed", file.display());
-        return findings.advice(&subject, "has no listener", &todo);
+        let todo = format!("{file} configures a {daemon} that is not running; start it if needed");
+        return advice("has no listener", todo);
     };
     match owner(socket.inode) {
-        Some((_, name)) if name == daemon => findings.good(&subject, format!("is in use by {daemon}")),
-        Some((pid, name)) => findings.wrong(
-            &subject,
+        Some((_, name)) if name == daemon => good(format!("is in use by {daemon}")),
+        Some((pid, name)) => wrong(
             format!("is in use by {name}, process {pid}"),
-            &format!("stop that process, or change `listen` in {}", file.display()),
+            format!("stop that process, or change `listen` in {file}"),
         ),
-        None => findings.advice(&subject, "is in use", "run as root to identify the process"),
+        None => advice("is in use", "run as root to identify the process"),
     }
 }
 
@@ -106,30 +101,28 @@ fn owner(socket: u64) -> Option<(u32, String)> {
 
 /// Checks the expiry of the certificates of this machine's gateways, whether they are configured or running.
 pub(super) fn certificates(etc: &Path, findings: &mut Findings) {
-    let config = settings::read_text(&etc.join("dfs/gateway.toml"))
-        .ok()
-        .and_then(|text| settings::parse_table(&text).ok());
+    let text = settings::read_text(&etc.join("dfs/gateway.toml")).ok();
+    let config = text.and_then(|text| settings::parse_table(&text).ok());
     let configured = config.and_then(|config| Some(PathBuf::from(config.get("tls-cert")?.as_str()?)));
     for file in configured.into_iter().chain(gateway_certificates()).collect::<BTreeSet<_>>() {
-        let subject = format!("gateway certificate {}", file.display());
-        let chain = Some(&file).filter(|file| file.is_file()).and_then(|file| settings::read_text(file).ok());
-        let Some(expiry) = chain.and_then(|chain| dfs_auth::certificate::expiry(chain.as_bytes())) else {
-            findings.advice(
-                &subject,
-                "cannot be read",
-                "run as root, and check that the file has certificates in PEM format",
-            );
-            continue;
-        };
-        let at = dfs_proto::words::date(dfs_accounts::clock::unix(expiry));
-        let todo = "renew it; the gateway loads the new files within 10 s";
-        match expiry.duration_since(dfs_accounts::clock::now()) {
-            Err(_) => findings.wrong(&subject, format!("expired at {at}"), todo),
-            Ok(left) if left < RENEW_WITHIN => {
-                findings.advice(&subject, format!("expires soon, at {at}"), todo)
-            }
-            Ok(_) => findings.good(&subject, format!("is valid until {at}")),
-        }
+        findings.add(format!("gateway certificate {}", file.display()), certificate(&file));
+    }
+}
+
+fn certificate(file: &Path) -> Verdict {
+    let chain = Some(file).filter(|file| file.is_file()).and_then(|file| settings::read_text(file).ok());
+    let Some(expiry) = chain.and_then(|chain| dfs_auth::certificate::expiry(chain.as_bytes())) else {
+        return advice(
+            "cannot be read",
+            "run as root, and check that the file has certificates in PEM format",
+        );
+    };
+    let at = dfs_proto::words::date(dfs_accounts::clock::unix(expiry));
+    let todo = "renew it; the gateway loads the new files within 10 s";
+    match expiry.duration_since(dfs_accounts::clock::now()) {
+        Err(_) => wrong(format!("expired at {at}"), todo),
+        Ok(left) if left < RENEW_WITHIN => advice(format!("expires soon, at {at}"), todo),
+        Ok(_) => good(format!("is valid until {at}")),
     }
 }
 
@@ -142,18 +135,17 @@ pub(super) fn limits(findings: &mut Findings) {
         // The descriptors of another user's process are not visible.
         let open = std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as u64;
         let subject = format!("{name} {pid}");
-        let found = if open == 0 {
-            format!("may open {limit} files")
-        } else {
-            format!("has {open} of {limit} files open")
+        let found = match open {
+            0 => format!("may open {limit} files"),
+            _ => format!("has {open} of {limit} files open"),
         };
         let todo = "raise the limit with LimitNOFILE= in the systemd unit, or with `ulimit -n`";
         if open.saturating_mul(10) >= limit.saturating_mul(FULL_TENTHS) {
-            findings.wrong(&subject, found, todo);
+            findings.add(subject, wrong(found, todo));
         } else if limit < *wanted {
-            findings.advice(&subject, format!("{found}; a limit of {wanted} is recommended"), todo);
+            findings.add(subject, advice(format!("{found}; a limit of {wanted} is recommended"), todo));
         } else {
-            findings.good(&subject, found);
+            findings.add(subject, good(found));
         }
     }
 }

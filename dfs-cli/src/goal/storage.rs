@@ -5,22 +5,19 @@ use std::time::Duration;
 use dfs_proto::admin::{Cold, Settings};
 use dfs_proto::words::duration_in_words;
 
-use crate::output::Tone;
+use crate::output::Pairs;
 
-/// Returns a line for each setting that is set.
-pub(crate) fn describe(settings: &Settings) -> Vec<(&'static str, String, Tone)> {
-    let cold = settings.cold.as_ref().map(|Cold { code, after_s, class }| {
+/// Adds a line for each setting that is set.
+pub(crate) fn describe(settings: &Settings, page: &mut Pairs) {
+    settings.class.iter().for_each(|class| page.plain("class", class));
+    if let Some(Cold { code, after_s, class }) = &settings.cold {
         let when = match after_s {
             0 => "as soon as written".to_owned(),
             _ => format!("after {} without changes", duration_in_words(Duration::from_secs(*after_s))),
         };
-        format!(
-            "{code} {when}{}",
-            class.as_ref().map(|class| format!(", in class {class}")).unwrap_or_default()
-        )
-    });
-    let lines = [("class", settings.class.clone()), ("cold", cold)];
-    lines.into_iter().filter_map(|(label, text)| Some((label, text?, Tone::Plain))).collect()
+        let class = class.as_ref().map(|class| format!(", in class {class}")).unwrap_or_default();
+        page.plain("cold", format!("{code} {when}{class}"));
+    }
 }
 
 pub(crate) fn cold_json(settings: &Settings) -> Option<serde_json::Value> {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use dfs_auth::MasterFiles;
 use dfs_auth::paths::MASTER_DATA;
 use dfs_proto::conn::{Endpoint, MasterList, host_name};
@@ -35,15 +35,13 @@ pub(super) fn run(target: &Target, token: &Token, masters: &MasterList, args: &A
 
 /// Returns whether the directory has metadata of the token's cluster. Fails if it has anything else.
 pub(crate) fn is_member(dir: &MasterDir, token: &Token) -> anyhow::Result<bool> {
-    match dir.cluster()? {
-        Some(own) if own != token.cluster => bail!(
-            "{} belongs to cluster {own}, but the token is for cluster {}; use an empty data directory",
-            shown(&dir.0),
-            token.cluster
-        ),
-        Some(_) => Ok(true),
-        None => check_unused(dir).map(|()| false),
-    }
+    let Some(own) = dir.cluster()? else { return check_unused(dir).map(|()| false) };
+    let (at, other) = (shown(&dir.0), token.cluster);
+    ensure!(
+        own == other,
+        "{at} belongs to cluster {own}, but the token is for cluster {other}; use an empty data directory"
+    );
+    Ok(true)
 }
 
 /// Stores the master's credential, and registers a new member. Returns its identity and advice on the next step.

@@ -8,7 +8,7 @@ use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 use super::health::{has_quorum, is_settled, is_up, label, summary};
 use crate::clock::Deadline;
 use crate::connect::{Survey, Target, Until};
-use crate::output::{Table, Tone, print_json, say, span};
+use crate::output::{Table, Tone, json_or, or_dash, say, span};
 
 /// How long the command waits for an election that can succeed.
 const ELECTION: Duration = Duration::from_secs(3);
@@ -29,19 +29,24 @@ pub(super) fn run(target: &Target) -> anyhow::Result<()> {
         }
         std::thread::sleep(POLL_INTERVAL);
     };
-    if target.json {
-        return print_json(&report);
-    }
-    show(&report, &survey);
-    Ok(())
+    json_or(target.json, &report, || show(&report, &survey))
 }
 
 fn show(report: &GroupReport, survey: &Survey) {
-    let mut table = Table::new(&["ID", "NAME", "ADDRESS", "ROLE", "STATE", "BEHIND", "VERSION"]);
-    for member in &report.masters {
-        table.row(row(member, report.serving));
-    }
-    table.print();
+    let filled = |text: &String| or_dash(Some(text).filter(|text| !text.is_empty()));
+    Table::of(&report.masters)
+        .plain("ID", |member| member.id)
+        .plain("NAME", |member| filled(&member.name))
+        .plain("ADDRESS", |member| filled(&member.address))
+        .plain("ROLE", |member| match member.role {
+            MasterRole::Leader => "leader",
+            MasterRole::Follower => "follower",
+            MasterRole::Learner => "learner",
+        })
+        .toned("STATE", |member| state(member, report.serving))
+        .plain("BEHIND", |member| or_dash(member.behind))
+        .plain("VERSION", |member| filled(&member.version))
+        .print();
     println!();
     say!("{}", summary(report));
     for member in &report.masters {
@@ -59,27 +64,12 @@ fn show(report: &GroupReport, survey: &Survey) {
     }
 }
 
-fn row(member: &MasterReport, is_from_leader: bool) -> Vec<(String, Tone)> {
-    let plain = |text: &str| (if text.is_empty() { "-" } else { text }.to_owned(), Tone::Plain);
-    let role = match member.role {
-        MasterRole::Leader => "leader",
-        MasterRole::Follower => "follower",
-        MasterRole::Learner => "learner",
-    };
-    let state = match (is_up(member), member.silent_ms) {
-        (true, _) if member.catching_up => plain("catching up"),
+fn state(member: &MasterReport, is_from_leader: bool) -> (String, Tone) {
+    match (is_up(member), member.silent_ms) {
+        (true, _) if member.catching_up => ("catching up".to_owned(), Tone::Plain),
         (true, _) => ("up".to_owned(), Tone::Good),
         (false, _) if !is_from_leader => ("unreachable".to_owned(), Tone::Bad),
         (false, Some(ms)) => (format!("down for {}", span(ms)), Tone::Bad),
         (false, None) => ("down".to_owned(), Tone::Bad),
-    };
-    vec![
-        plain(&member.id.to_string()),
-        plain(&member.name),
-        plain(&member.address),
-        plain(role),
-        state,
-        plain(&member.behind.map(|records| records.to_string()).unwrap_or_default()),
-        plain(&member.version),
-    ]
+    }
 }

@@ -6,13 +6,9 @@ use std::time::Duration;
 use dfs_mirror::{Activity, Copied, Promotion, Report, Status, Verification};
 use dfs_proto::words::duration_in_words;
 
-use crate::output::{Tone, bytes, counted, date, pairs, print_json, say, shown, span, warn};
+use crate::output::{Pairs, Tone, bytes, counted, date, json_or, print_json, say, shown, span, warn};
 
-pub(super) fn run(json: bool, report: &Report) -> anyhow::Result<ExitCode> {
-    if json {
-        print_json(report)?;
-        return Ok(ExitCode::SUCCESS);
-    }
+pub(super) fn run(report: &Report) {
     for Copied { snapshot, entries, bytes_read, elapsed_ms, .. } in &report.copied {
         let entries = counted(*entries, "entry", "entries");
         say!("Copied {snapshot}: {entries} visited, {} read, in {}.", bytes(*bytes_read), span(*elapsed_ms));
@@ -21,13 +17,9 @@ pub(super) fn run(json: bool, report: &Report) -> anyhow::Result<ExitCode> {
         say!("The last copy, {}, is up to date: the source has no newer snapshot.", report.snapshot);
     }
     if !report.deleted.is_empty() {
-        say!(
-            "Deleted {}: {}.",
-            counted(report.deleted.len() as u64, "old copy", "old copies"),
-            report.deleted.join(", ")
-        );
+        let count = counted(report.deleted.len() as u64, "old copy", "old copies");
+        say!("Deleted {count}: {}.", report.deleted.join(", "));
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn status(
@@ -59,19 +51,15 @@ pub(super) fn status(
         }))?;
     } else {
         let described = last.zip(age_s).map_or("none".to_owned(), |(last, age_s)| {
-            format!(
-                "{}, taken {} ({} ago)",
-                last.name,
-                date(last.taken.sec),
-                span(age_s.max(1).saturating_mul(1000))
-            )
+            let age = span(age_s.max(1).saturating_mul(1000));
+            format!("{}, taken {} ({age} ago)", last.name, date(last.taken.sec))
         });
-        pairs(&[
-            ("source", source.address, Tone::Plain),
-            ("last copy", described, if is_recent { Tone::Good } else { Tone::Bad }),
-            ("copies", copies.to_string(), Tone::Plain),
-            ("state", activity, Tone::Plain),
-        ]);
+        let mut page = Pairs::default();
+        page.plain("source", source.address);
+        page.toned("last copy", described, if is_recent { Tone::Good } else { Tone::Bad });
+        page.plain("copies", copies);
+        page.plain("state", activity);
+        page.print();
     }
     match age_s {
         _ if is_recent => return Ok(ExitCode::SUCCESS),
@@ -123,10 +111,7 @@ pub(super) fn verification(
 pub(super) fn promotion(json: bool, target: &str, result: Promotion) -> anyhow::Result<ExitCode> {
     let Promotion { contents, saved } = result;
     let taken = date(contents.taken.sec);
-    if json {
-        print_json(&serde_json::json!({ "snapshot": contents.name, "taken": taken, "saved": saved }))?;
-    } else {
-        say!("{target} is no longer a mirror. Its last copy is {}, taken {taken}.", contents.name);
-    }
-    Ok(ExitCode::SUCCESS)
+    let value = serde_json::json!({ "snapshot": contents.name, "taken": taken, "saved": saved });
+    let line = format!("{target} is no longer a mirror. Its last copy is {}, taken {taken}.", contents.name);
+    json_or(json, &value, || say!("{line}")).map(|()| ExitCode::SUCCESS)
 }

@@ -95,15 +95,10 @@ impl Search<'_> {
             };
             let Err(error) = result else { return Ok(Some(adopted)) };
             // There are too few pieces, the chunk may have newer data, or it is no longer damaged.
+            use Status::{Busy, NoChunk, NoSource, NotSupported, WrongChunkVersion};
             if !matches!(
                 status_of(&error),
-                Some(
-                    Status::NoSource
-                        | Status::Busy
-                        | Status::NoChunk
-                        | Status::WrongChunkVersion
-                        | Status::NotSupported
-                )
+                Some(NoSource | Busy | NoChunk | WrongChunkVersion | NotSupported)
             ) {
                 return Err(error).context(format!("cannot adopt a copy of chunk {}", damaged.chunk));
             }
@@ -122,10 +117,8 @@ pub(crate) fn recoverable(conn: &Connection, damaged: &[&DamagedChunk]) -> anyho
     let servers =
         if search.unresponsive.is_empty() { Vec::new() } else { conn.call(&ServerList {})?.servers };
     if let Some(server) = servers.iter().find(|it| it.up && search.unresponsive.contains(&it.addr.num)) {
-        bail!(
-            "server {} may have a copy of the data, but does not respond; repeat this command later",
-            server.addr.num
-        );
+        let num = server.addr.num;
+        bail!("server {num} may have a copy of the data, but does not respond; repeat this command later");
     }
     for chunk in damaged {
         if search.offer(chunk, false, true)?.is_some() {
@@ -165,9 +158,8 @@ pub(super) fn adopt(target: &Target, allow_older: bool) -> anyhow::Result<()> {
         search.examine_for(&new)?;
         let before = adopted.len();
         for chunk in new {
-            if let Some(copy) = adopted
-                .get(&chunk.chunk)
-                .map_or_else(|| search.offer(chunk, allow_older, false), |_| Ok(None))?
+            if !adopted.contains(&chunk.chunk)
+                && let Some(copy) = search.offer(chunk, allow_older, false)?
             {
                 adopted.insert(copy);
                 newer.extend((copy != chunk.chunk).then_some(chunk.ino));

@@ -11,18 +11,18 @@ use serde_json::json;
 
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target};
-use crate::output::{Table, Tone, confirm, print_json};
+use crate::output::{Table, confirm, print_json};
 
 /// Servers register again after a hold ends. The list is incomplete until they have.
 const REGISTER_WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) fn fetch(conn: &Connection) -> anyhow::Result<Vec<UnknownChunk>> {
-    Deadline::after(REGISTER_WITHIN).poll(|| {
+    Deadline::after(REGISTER_WITHIN).wait_for(|| {
         let status = conn.call(&ClusterStatus {})?;
         if status.hold.is_some() {
             bail!("the master is on hold, so its metadata may be out of date; run `dfs recover` first");
         }
-        Ok((status.servers_up == status.servers_known && status.chunks_unavailable == 0).then_some(()))
+        Ok(status.servers_up == status.servers_known && status.chunks_unavailable == 0)
     })?;
     let _progress = Progress::show("listing the unknown replicas");
     let (mut chunks, mut next) = (Vec::new(), Some(ChunkId(0)));
@@ -50,13 +50,12 @@ pub(super) fn list(target: &Target) -> anyhow::Result<()> {
             let server = servers.iter().find(|server| server.addr.num == *num);
             server.map_or_else(|| num.to_string(), |server| server.name.clone())
         };
-        let mut table = Table::new(&["CHUNK", "INODE", "INDEX", "SERVERS"]);
-        for UnknownChunk { chunk, ino, index, servers } in chunks {
-            let names = servers.iter().map(name).collect::<Vec<_>>().join(", ");
-            let cells = [chunk.to_string(), ino.to_string(), index.0.to_string(), names];
-            table.row(cells.map(|cell| (cell, Tone::Plain)).into());
-        }
-        table.print();
+        Table::of(&chunks)
+            .plain("CHUNK", |it| it.chunk)
+            .plain("INODE", |it| it.ino)
+            .plain("INDEX", |it| it.index.0)
+            .plain("SERVERS", |it| Vec::from_iter(it.servers.iter().map(name)).join(", "))
+            .print();
     }
     Ok(())
 }
@@ -78,11 +77,7 @@ pub(super) fn delete(target: &Target, yes: bool, force: bool) -> anyhow::Result<
     for (at, batch) in chunks.chunks(UNKNOWN_BATCH).enumerate() {
         let failed = || format!("cannot delete {} of {count} unknown chunks", count - at * UNKNOWN_BATCH);
         let request = DeleteUnknown { chunks: batch.iter().map(|entry| entry.chunk).collect(), force };
-        let report = target.call(&request, None).with_context(failed)?;
-        if let Some(why) = report.refused {
-            bail!("{}: {why}", failed());
-        }
-        notes = report.notes;
+        notes = target.order(&request).with_context(failed)?;
     }
     if target.json {
         println!("{}", json!({ "chunks": count, "replicas": replicas }));

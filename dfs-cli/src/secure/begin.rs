@@ -31,11 +31,11 @@ pub(super) fn run(target: &Target, data: Option<&Path>) -> anyhow::Result<ExitCo
         None => local_leader(target, &local)?,
     };
     let cluster = dir.cluster().context("run this as root or as the master's user")?;
-    let cluster = cluster.with_context(|| format!("{} is not a master's data directory", shown(&dir.0)))?;
+    let at = shown(&dir.0);
+    let cluster = cluster.with_context(|| format!("{at} is not a master's data directory"))?;
     ensure!(
         dir.is_open(),
-        "{} already has a CA; `dfs status` shows the mode, and `dfs secure finish` ends a conversion",
-        shown(&dir.0)
+        "{at} already has a CA; `dfs status` shows the mode, and `dfs secure finish` ends a conversion"
     );
     let masters = match local.iter().find(|master| master.dir == dir) {
         Some(master) => master.address(),
@@ -44,8 +44,7 @@ pub(super) fn run(target: &Target, data: Option<&Path>) -> anyhow::Result<ExitCo
     let status = Target::at(&masters, Path::new(NONE)).call(&ClusterStatus {}, None)?;
     ensure!(
         status.cluster == cluster,
-        "{} belongs to cluster {cluster}, but {masters} serves cluster {}; start its master, or check --master",
-        shown(&dir.0),
+        "{at} belongs to cluster {cluster}, but {masters} serves cluster {}; start its master, or check --master",
         status.cluster
     );
     check(&status, &dir)?;

@@ -17,23 +17,21 @@ pub(crate) struct Statement {
 pub(crate) fn statements(report: &SecurityReport) -> Vec<Statement> {
     let (text, remedy) = match report.mode {
         Mode::Open if report.beyond_loopback => (
-            "open, and listening beyond loopback: anyone who can reach it can read and change all files"
-                .to_owned(),
+            "open, and listening beyond loopback: anyone who can reach it can read and change all files",
             Some("convert it with `dfs secure begin`"),
         ),
-        Mode::Open => ("open, on loopback only: all users of its machine are trusted".to_owned(), None),
+        Mode::Open => ("open, on loopback only: all users of its machine are trusted", None),
         Mode::Mixed if report.plaintext_peers.is_empty() => (
-            "mixed, which is not secure: all connected machines have joined, but others need no credential"
-                .to_owned(),
+            "mixed, which is not secure: all connected machines have joined, but others need no credential",
             Some("run `dfs secure finish`"),
         ),
         Mode::Mixed => (
-            format!("mixed, which is not secure; yet to join: {}", listed(&report.plaintext_peers)),
+            &*format!("mixed, which is not secure; yet to join: {}", listed(&report.plaintext_peers)),
             Some("run `dfs join` on each, then `dfs secure finish`"),
         ),
-        Mode::Secure => (format!("secure (mutual TLS), {} credentials", report.credentials), None),
+        Mode::Secure => (&*format!("secure (mutual TLS), {} credentials", report.credentials), None),
     };
-    let mut all = vec![Statement { label: "security", text, remedy }];
+    let mut all = vec![Statement { label: "security", text: text.to_owned(), remedy }];
     if report.mode == Mode::Secure || report.data_path == DataPath::AuthenticateOnly {
         let remedy = (report.data_path == DataPath::AuthenticateOnly)
             .then_some("on an untrusted network, run `dfs secure data-path encrypt`");

@@ -4,15 +4,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use dfs_proto::admin::{DrainServer, ServerList, ServerReport};
+use dfs_proto::admin::{DrainServer, ServerReport};
 use dfs_proto::control::{DiskReport, DiskState};
 use dfs_proto::words::printable;
 
 use super::POLL_INTERVAL;
-use super::drain::estimate;
+use super::drain::{estimate, time_to_go};
 use crate::clock::Stopwatch;
 use crate::connect::Target;
-use crate::output::{shown, span};
+use crate::output::shown;
 
 /// A new leader does not know an earlier one's order, so it is repeated at this interval until the server confirms it.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ const ORDERS_MAX: u32 = 4;
 const HINT_AFTER: Duration = Duration::from_secs(60);
 
 fn fetch(target: &Target, server: &str, path: &Path) -> anyhow::Result<(ServerReport, DiskReport)> {
-    let server = super::find(&target.call(&ServerList {}, None)?, server)?;
+    let server = super::fetch(target, server)?;
     let disk = server.disks.iter().find(|disk| Path::new(&disk.path) == path).cloned();
     let disk =
         disk.with_context(|| format!("{} has no disk {}; see `dfs server list`", server.name, shown(path)))?;
@@ -35,7 +35,7 @@ fn follow(
     disk: &DiskReport,
 ) -> anyhow::Result<(ServerReport, DiskReport)> {
     std::thread::sleep(POLL_INTERVAL);
-    let now = super::find(&target.call(&ServerList {}, None)?, &server.addr.num.to_string())?;
+    let now = super::fetch(target, &server.addr.num.to_string())?;
     let found = now.disks.iter().find(|other| other.disk == disk.disk).cloned();
     ensure!(found.is_some() || !now.up, "{} no longer has the disk {}", server.name, printable(&disk.path));
     Ok((now, found.unwrap_or_else(|| disk.clone())))
@@ -56,9 +56,7 @@ fn order(
             bail!("{failure}: the server does not use it: {why}");
         }
         let request = DrainServer { server: server.addr.num, drain, force, disk: Some(disk.disk) };
-        if let Some(why) = target.call(&request, None).context(failure.clone())?.refused {
-            bail!("{failure}: {why}");
-        }
+        target.order(&request).context(failure.clone())?;
         let watch = Stopwatch::start();
         while disk.is_leaving() != drain && watch.elapsed() < REPEAT_AFTER {
             (server, disk) = follow(target, &server, &disk)?;
@@ -97,9 +95,7 @@ pub(super) fn drain(
         (server, disk) = follow(target, &server, &disk)?;
         ensure!(disk.is_leaving(), "the drain of {name} was cancelled");
         if disk.replicas != before && disk.replicas > 0 {
-            let ms = estimate(first, disk.replicas, watch.elapsed())
-                .and_then(|time| time.as_millis().try_into().ok());
-            let about = ms.map_or_else(String::new, |ms| format!(", about {} to go", span(ms)));
+            let about = time_to_go(estimate(first, disk.replicas, watch.elapsed()));
             println!("{} replicas left{about}", disk.replicas);
         } else if changed.elapsed() >= HINT_AFTER {
             println!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 use dfs_manage::progress::Progress;
 use dfs_proto::admin::{DrainServer, ServerList, ServerReport, ServerStake};
 use dfs_proto::words::printable;
@@ -30,13 +30,8 @@ pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> 
 
 fn send(target: &Target, server: &ServerReport, drain: bool, force: bool) -> anyhow::Result<()> {
     let verb = if drain { "drain" } else { "undrain" };
-    let report = target
-        .call(&DrainServer { server: server.addr.num, drain, force, disk: None }, None)
-        .with_context(|| format!("cannot {verb} {}", server.name))?;
-    match report.refused {
-        Some(why) => bail!("cannot {verb} {}: {why}", server.name),
-        None => Ok(()),
-    }
+    let request = DrainServer { server: server.addr.num, drain, force, disk: None };
+    target.order(&request).map(drop).with_context(|| format!("cannot {verb} {}", server.name))
 }
 
 fn fetch(target: &Target, server: &ServerReport) -> anyhow::Result<ServerReport> {
@@ -50,37 +45,27 @@ fn fetch(target: &Target, server: &ServerReport) -> anyhow::Result<ServerReport>
 /// Shows the progress until the server can be removed.
 pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     let (watch, first) = (Stopwatch::start(), fetch(target, server)?.replicas);
-    let mut last = (0, String::new());
+    let mut last = (0, Vec::new());
     let progress = Progress::of(format!("draining {}", printable(&server.name)), first);
     loop {
         let report = fetch(target, server)?;
-        if !report.draining {
-            bail!("the drain of {} was cancelled", server.name);
-        }
+        ensure!(report.draining, "the drain of {} was cancelled", server.name);
         if report.removable {
             drop(progress);
             println!("{} is drained: it is safe to remove", printable(&server.name));
             crate::conflict::warn_of_versions_on(target, server)?;
-            if report.given_up > 0 {
-                println!(
-                    "it still has replicas of {} discarded chunks, kept for manual recovery",
-                    report.given_up
-                );
+            if let count @ 1.. = report.given_up {
+                println!("it still has replicas of {count} discarded chunks, kept for manual recovery");
             }
             return Ok(());
         }
         let estimate = estimate(first, report.replicas, watch.elapsed());
-        let obstacles = describe_obstacles(&report).unwrap_or_default();
+        let obstacles = report.stake.map(describe_obstacles).unwrap_or_default();
         progress.at(first.saturating_sub(report.replicas));
         // With a visible progress bar, print only when the obstacles change.
-        let has_changed = if progress.is_visible() {
-            last.1 != obstacles
-        } else {
-            last != (report.replicas, obstacles.clone())
-        };
-        if has_changed {
-            let lines = [left(&report, estimate), obstacles.clone()];
-            lines.iter().flat_map(|text| text.lines()).for_each(|line| progress.print(line));
+        if last.1 != obstacles || (!progress.is_visible() && last.0 != report.replicas) {
+            progress.print(&left(&report, estimate));
+            obstacles.iter().for_each(|line| progress.print(line));
         }
         last = (report.replicas, obstacles);
         std::thread::sleep(POLL_INTERVAL);
@@ -96,15 +81,17 @@ pub(super) fn estimate(first: u64, now: u64, took: Duration) -> Option<Duration>
 
 fn left(server: &ServerReport, estimate: Option<Duration>) -> String {
     let size = server.stake.map_or_else(String::new, |stake| format!(", {}", bytes(stake.bytes)));
-    let about = estimate.map_or_else(String::new, |time| {
-        format!(", about {} to go", span(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
-    });
-    format!("{} replicas left{size}{about}", server.replicas)
+    format!("{} replicas left{size}{}", server.replicas, time_to_go(estimate))
+}
+
+pub(super) fn time_to_go(estimate: Option<Duration>) -> String {
+    let ms = estimate.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    ms.map_or_else(String::new, |ms| format!(", about {} to go", span(ms)))
 }
 
 /// Describes the chunks that cannot move at present, with the reasons.
-fn describe_obstacles(server: &ServerReport) -> Option<String> {
-    let ServerStake { no_server, no_space, no_disk, unready, uncompared, conflicts, .. } = server.stake?;
+fn describe_obstacles(stake: ServerStake) -> Vec<String> {
+    let ServerStake { no_server, no_space, no_disk, unready, uncompared, conflicts, .. } = stake;
     let why = [
         (no_server, "cannot move: every available server already has a replica; add a server"),
         (no_space, "cannot move: the other servers are full; add a disk or a server"),
@@ -116,12 +103,7 @@ fn describe_obstacles(server: &ServerReport) -> Option<String> {
             "have a conflict that may need this server's version; resolve it: see `dfs conflict list`",
         ),
     ];
-    let parts: Vec<String> = why
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, why)| format!("  {count} chunks {why}"))
-        .collect();
-    (!parts.is_empty()).then(|| parts.join("\n"))
+    why.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("  {count} chunks {why}")).collect()
 }
 
 #[cfg(test)]

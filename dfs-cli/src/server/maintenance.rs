@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use dfs_manage::progress::Progress;
-use dfs_proto::admin::{MaintainServer, OrderReport, ServerList, ServerReport};
+use dfs_proto::admin::{MaintainServer, ServerList, ServerReport};
 use dfs_proto::words::printable;
 
 use super::{POLL_INTERVAL, find};
@@ -24,14 +24,14 @@ pub(super) fn begin(
     force: bool,
 ) -> anyhow::Result<()> {
     let for_ms = u64::try_from(how_long.as_millis()).unwrap_or(u64::MAX);
-    let report = send(target, server, Some(for_ms), force)?;
+    let notes = send(target, server, Some(for_ms), force)?;
     println!(
         "{} is in maintenance for {}: its {} replicas are not re-replicated, and it receives no new ones",
         printable(&server.name),
         span(for_ms),
         server.replicas
     );
-    report.notes.iter().for_each(|note| println!("{}", printable(note)));
+    notes.iter().for_each(|note| println!("{}", printable(note)));
     if server.up { hand_over(target, server) } else { Ok(()) }
 }
 
@@ -49,15 +49,10 @@ fn send(
     server: &ServerReport,
     for_ms: Option<u64>,
     force: bool,
-) -> anyhow::Result<OrderReport> {
+) -> anyhow::Result<Vec<String>> {
     let verb = if for_ms.is_some() { "start" } else { "end" };
-    let report = target
-        .call(&MaintainServer { server: server.addr.num, for_ms, force }, None)
-        .with_context(|| format!("cannot {verb} maintenance of {}", server.name))?;
-    match report.refused {
-        Some(why) => bail!("cannot {verb} maintenance of {}: {why}", server.name),
-        None => Ok(report),
-    }
+    let request = MaintainServer { server: server.addr.num, for_ms, force };
+    target.order(&request).with_context(|| format!("cannot {verb} maintenance of {}", server.name))
 }
 
 /// Waits until the server is no longer the primary of any open chunk.

@@ -91,11 +91,9 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     if !args.labels.is_empty() {
         config.set("label", args.labels.clone());
     }
-    let needs_restart = config.is_changed();
+    let needs_restart = config.is_changed;
     if all.len() > known {
-        let texts = all
-            .iter()
-            .map(|disk| disk.to_str().with_context(|| format!("{} is not valid UTF-8", shown(disk))));
+        let texts = all.iter().map(|disk| config_file::utf8(disk));
         config.set("disk", texts.collect::<anyhow::Result<Vec<_>>>()?);
     }
     config.check(PROGRAM)?;
@@ -126,11 +124,10 @@ fn plan_reload(unit: &str, all: &[PathBuf], known: usize, plan: &mut Plan<'_>) -
         let unit = unit.to_owned();
         plan.step(format!("reload {unit}, which adds the disks without a restart"), move || {
             service::systemctl(&["reload", &unit])?;
-            let is_added = || Ok(new.iter().all(|disk| disks::label(disk).is_some()).then_some(()));
-            let added = Deadline::after(service::READY_WITHIN).poll(is_added)?;
-            added.with_context(|| {
-                format!("the server has not taken the disks; see `journalctl -u {unit}`, or restart it")
-            })
+            let is_added = || Ok(new.iter().all(|disk| disks::label(disk).is_some()));
+            let added = Deadline::after(service::READY_WITHIN).wait_for(is_added)?;
+            ensure!(added, "the server has not taken the disks; see `journalctl -u {unit}`, or restart it");
+            Ok(())
         });
     }
     is_possible
@@ -158,11 +155,8 @@ fn discover(table: &[u8]) -> anyhow::Result<Vec<PathBuf>> {
     dirs.dedup();
     let is_disk =
         |dir: &PathBuf| is_mount_point(dir) || disks::label(dir).is_some() || dir == Path::new(FALLBACK);
-    if let Some(bare) = dirs.iter().find(|dir| !is_disk(dir)) {
-        bail!(
-            "no disk is mounted at {}; mount one there, or name the directories to use with --disk",
-            shown(bare)
-        );
+    if let Some(at) = dirs.iter().find(|dir| !is_disk(dir)).map(shown) {
+        bail!("no disk is mounted at {at}; mount one there, or name the directories to use with --disk");
     }
     Ok(if dirs.is_empty() { vec![FALLBACK.into()] } else { dirs })
 }
@@ -172,14 +166,10 @@ fn check_disk(disk: &Path, all: &[PathBuf], table: &[u8], cluster: Option<Cluste
     if let Some(at) = fstab::missing_mount(table, disk) {
         bail!("disk {name} is not mounted; run `mount {}` first", shown(at));
     }
-    ensure!(
-        !HIDDEN.iter().any(|dir| disk.starts_with(dir)),
-        "the service cannot see {name}; use a directory under /srv/dfs"
-    );
-    ensure!(
-        !all.iter().any(|other| other != disk && disk.starts_with(other)),
-        "disk {name} lies inside another one"
-    );
+    let is_hidden = HIDDEN.iter().any(|dir| disk.starts_with(dir));
+    ensure!(!is_hidden, "the service cannot see {name}; use a directory under /srv/dfs");
+    let is_nested = all.iter().any(|other| other != disk && disk.starts_with(other));
+    ensure!(!is_nested, "disk {name} lies inside another one");
     if let Some(label) = disks::label(disk) {
         let is_ours = cluster.is_none_or(|cluster| cluster == label.cluster);
         ensure!(is_ours, "disk {name} holds data of another cluster ({}); use an empty one", label.cluster);
@@ -205,11 +195,8 @@ fn plan_disk(disk: &Path, is_new: bool, user: Option<(u32, u32)>, table: &[u8], 
             "{name} is on the root filesystem, which dfs can fill; give it disks of its own for production"
         ));
     } else if !fstab::parse(table).any(|entry| entry.at == mount) {
-        plan.note(format!(
-            "{} does not list {}; make sure that it is mounted at boot",
-            fstab::PATH,
-            shown(mount)
-        ));
+        let mount = shown(mount);
+        plan.note(format!("{} does not list {mount}; make sure that it is mounted at boot", fstab::PATH));
     }
     if let Some(kind) = disks::unsupported_filesystem(mount) {
         plan.note(format!("{name} is on {kind}, which is not supported; use XFS, btrfs or ext4"));
@@ -235,15 +222,10 @@ fn plan_access(instance: &str, all: &[PathBuf], plan: &mut Plan<'_>) -> anyhow::
     let mut text = "[Service]\n".to_owned();
     for disk in all.iter().filter(|disk| !disk.starts_with(DEFAULT_DISK_DIR)) {
         let is_plain = |path: &&str| !path.contains(|c: char| c.is_whitespace() || "%\\\"':".contains(c));
-        let path = disk
-            .to_str()
-            .filter(is_plain)
-            .with_context(|| format!("rename {}, which a unit cannot name", shown(disk)))?;
+        let unnameable = || format!("rename {}, which a unit cannot name", shown(disk));
+        let path = disk.to_str().filter(is_plain).with_context(unnameable)?;
         text.push_str(&format!("ReadWritePaths=-{path}\n"));
     }
-    config_file::plan_text(
-        format!("/etc/systemd/system/{PROGRAM}@{instance}.service.d/dfs-setup.conf").into(),
-        text,
-        plan,
-    )
+    let drop_in = format!("/etc/systemd/system/{PROGRAM}@{instance}.service.d/dfs-setup.conf");
+    config_file::plan_text(drop_in.into(), text, plan)
 }

@@ -51,12 +51,12 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     let cache_dir =
         options.rsplit(',').find_map(|option| option.strip_prefix("cachedir=")).map(PathBuf::from);
     if let Some(dir) = cache_dir.filter(|dir| !dir.exists()) {
+        let cache = shown(&dir);
         ensure!(
             !dir.starts_with(&at),
-            "cachedir {} is inside the mount point; choose a directory on a local disk",
-            shown(&dir)
+            "cachedir {cache} is inside the mount point; choose a directory on a local disk"
         );
-        plan.step(format!("create {}", shown(&dir)), move || Ok(create_dirs(&dir)?));
+        plan.step(format!("create {cache}"), move || Ok(create_dirs(&dir)?));
     }
     let entry = Entry { source, at: at.clone(), fs_type: "dfs".to_owned(), options };
     let is_changed = plan_entry(entry, args.options.as_deref(), plan)?;
@@ -64,22 +64,18 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
         plan.found(format!("{name} mounted"));
     } else if is_changed {
         let at = at.clone();
-        plan.step(
-            format!("make {name} immutable, so that no file lands on the local disk under it"),
-            move || {
-                // Some filesystems lack the flag, and a container may lack the capability.
-                if let Err(error) = File::open(&at).and_then(|dir| set_immutable(&dir, true)) {
-                    eprintln!("warning: cannot make {} immutable: {error}", shown(&at));
-                }
-                Ok(())
-            },
-        );
+        let what = format!("make {name} immutable, so that no file lands on the local disk under it");
+        plan.step(what, move || {
+            // Some filesystems lack the flag, and a container may lack the capability.
+            if let Err(error) = File::open(&at).and_then(|dir| set_immutable(&dir, true)) {
+                eprintln!("warning: cannot make {} immutable: {error}", shown(&at));
+            }
+            Ok(())
+        });
     }
     if plan.starts && (is_changed || !is_mounted) {
-        plan.step(
-            if is_mounted { "tell systemd of it".to_owned() } else { format!("mount {name}") },
-            move || mount(&at, is_mounted),
-        );
+        let what = if is_mounted { "tell systemd of it".to_owned() } else { format!("mount {name}") };
+        plan.step(what, move || mount(&at, is_mounted));
     } else if !is_mounted {
         plan.note(format!("nothing was mounted; run `mount {}`", shell_word(&at)));
     }
@@ -112,12 +108,9 @@ fn check_mount_point(at: &Path) -> anyhow::Result<bool> {
         None => {}
     }
     if at.symlink_metadata().is_ok() {
-        let mut entries =
-            std::fs::read_dir(at).with_context(|| format!("cannot use {name} as a mount point"))?;
-        ensure!(
-            entries.next().is_none(),
-            "{name} is not empty, and a mount would hide its files; choose another directory"
-        );
+        let entries = std::fs::read_dir(at).with_context(|| format!("cannot use {name} as a mount point"));
+        let is_empty = entries?.next().is_none();
+        ensure!(is_empty, "{name} is not empty, and a mount would hide its files; choose another directory");
     }
     Ok(false)
 }
@@ -130,20 +123,16 @@ fn plan_entry(entry: Entry, asked: Option<&str>, plan: &mut Plan<'_>) -> anyhow:
     };
     let (table, name) = (read()?, shown(&entry.at));
     if let Some(found) = fstab::parse(&table).find(|found| found.at == entry.at) {
-        let is_dfs = ["dfs", "fuse.dfs", "fuseblk.dfs"].contains(&found.fs_type.as_str());
-        ensure!(
-            is_dfs,
-            "{} has a filesystem of type {} at {name}; choose another directory",
-            fstab::PATH,
-            found.fs_type
-        );
+        let (file, fs_type) = (fstab::PATH, found.fs_type.as_str());
+        let is_dfs = ["dfs", "fuse.dfs", "fuseblk.dfs"].contains(&fs_type);
+        ensure!(is_dfs, "{file} has a filesystem of type {fs_type} at {name}; choose another directory");
         let has = |option: &str| found.options.split(',').any(|other| other == option);
+        let has_all = asked.is_none_or(|options| options.split(',').all(has));
         ensure!(
-            asked.is_none_or(|options| options.split(',').all(has)),
-            "{} already has a line for {name}, with other options; edit it, and mount again",
-            fstab::PATH
+            has_all,
+            "{file} already has a line for {name}, with other options; edit it, and mount again"
         );
-        plan.found(format!("{name} in {}", fstab::PATH));
+        plan.found(format!("{name} in {file}"));
         return Ok(false);
     }
     let line = entry.line();

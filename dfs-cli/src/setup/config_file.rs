@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use dfs_daemon::encryption::Requirement;
 use dfs_daemon::settings;
 use dfs_proto::checksum::crc32c;
@@ -32,7 +32,7 @@ pub(super) struct ConfigFile {
     origin: Origin,
     text: String,
     table: Table,
-    is_changed: bool,
+    pub(super) is_changed: bool,
     /// Lines that the command line asks for, and that an edited file lacks.
     conflicts: Vec<String>,
     /// Recommended lines that an edited file lacks.
@@ -80,6 +80,11 @@ pub(super) fn create_dirs(dir: &Path) -> io::Result<()> {
     missing.iter().try_for_each(|dir| std::fs::set_permissions(dir, Permissions::from_mode(0o755)))
 }
 
+/// Returns a path as a value for a configuration file.
+pub(super) fn utf8(path: &Path) -> anyhow::Result<&str> {
+    path.to_str().with_context(|| format!("{} is not valid UTF-8", shown(path)))
+}
+
 /// Plans a file whose whole text is given. Returns whether it changes.
 pub(super) fn plan_text(path: PathBuf, text: String, plan: &mut Plan<'_>) -> anyhow::Result<bool> {
     match read(&path, "")? {
@@ -106,10 +111,6 @@ impl ConfigFile {
 
     pub(super) fn get(&self, key: &str) -> Option<&str> {
         self.table.get(key)?.as_str()
-    }
-
-    pub(super) fn is_changed(&self) -> bool {
-        self.is_changed
     }
 
     pub(super) fn is_on(&self, key: &str) -> bool {
@@ -179,17 +180,14 @@ impl ConfigFile {
     pub(super) fn plan(self, plan: &mut Plan<'_>) -> anyhow::Result<bool> {
         let ConfigFile { path, origin, text, is_changed, conflicts, advice, .. } = self;
         let name = shown(&path);
-        if !conflicts.is_empty() {
-            bail!(
-                "{name} was edited, so it is left alone; set `{}` there and repeat the command",
-                conflicts.join("` and `")
-            );
-        }
+        let edited = format!("{name} was edited, so it is left alone");
+        ensure!(
+            conflicts.is_empty(),
+            "{edited}; set `{}` there and repeat the command",
+            conflicts.join("` and `")
+        );
         if !advice.is_empty() {
-            plan.note(format!(
-                "{name} was edited, so it is left alone; consider adding `{}`",
-                advice.join("` and `")
-            ));
+            plan.note(format!("{edited}; consider adding `{}`", advice.join("` and `")));
         }
         match origin {
             _ if is_changed => {

@@ -19,7 +19,7 @@ pub(super) struct Args {
     /// File with the token from `dfs token create`, or - for standard input. A machine that has joined, or that has an admin
     /// credential, needs none
     #[arg(long, value_name = "FILE")]
-    token_file: Option<PathBuf>,
+    pub(super) token_file: Option<PathBuf>,
     /// Name of the credential in reports (default: the host name)
     #[arg(long, value_parser = values::credential_name)]
     pub(super) name: Option<String>,
@@ -33,10 +33,6 @@ pub(super) struct Membership {
 }
 
 impl Args {
-    pub(super) fn is_tokenless(&self) -> bool {
-        self.token_file.is_none()
-    }
-
     /// Reads the token, which must be for `role`.
     pub(super) fn token(&self, role: PrincipalRole) -> anyhow::Result<Option<Token>> {
         let Some(token) = self.token_file.as_deref().map(token::text::read).transpose()? else {
@@ -53,10 +49,7 @@ impl Args {
 
 /// Returns the addresses of `--master`, or else `known`.
 pub(super) fn masters(target: &Target, known: &[String]) -> anyhow::Result<MasterList> {
-    let masters = match &target.master {
-        Some(text) => MasterList::parse(text)?,
-        None => MasterList::of(known.iter().map(String::as_str))?,
-    };
+    let masters = join::masters(target, known)?;
     ensure!(!masters.endpoints().is_empty(), "the master's address is unknown; give it with --master");
     Ok(masters)
 }
@@ -97,23 +90,16 @@ pub(super) fn plan<'a>(
         Some(token) => (masters(target, &token.masters)?, token.cluster),
         None => {
             let conn = admin_connection(target).context(how_to_join(role))?;
-            (
-                masters(
-                    target,
-                    &token::create::addresses_for_others(target, &conn).context(how_to_join(role))?,
-                )?,
-                conn.cluster(),
-            )
+            let known = token::create::addresses_for_others(target, &conn).context(how_to_join(role))?;
+            (masters(target, &known)?, conn.cluster())
         }
     };
     let through = masters.clone();
-    plan.step(
-        format!("join cluster {cluster} at {masters}, and store the credential in {}", shown(&path)),
-        move || {
-            let token = token.map_or_else(|| token::create::for_this_machine(target, role), Ok)?;
-            join::enrol(&token, &through, &name, &path).map(drop)
-        },
-    );
+    let what = format!("join cluster {cluster} at {masters}, and store the credential in {}", shown(&path));
+    plan.step(what, move || {
+        let token = token.map_or_else(|| token::create::for_this_machine(target, role), Ok)?;
+        join::enrol(&token, &through, &name, &path).map(drop)
+    });
     Ok(Membership { masters, cluster: Some(cluster) })
 }
 

@@ -3,10 +3,10 @@
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use dfs_proto::security::PrincipalRole;
 
-use super::config_file::ConfigFile;
+use super::config_file::{ConfigFile, utf8};
 use super::{Plan, enrol, service};
 use crate::connect::Target;
 use crate::output::shown;
@@ -40,7 +40,7 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     for (key, path) in [("tls-cert", &args.tls_cert), ("tls-key", &args.tls_key)] {
         let Some(path) = path.as_deref().map(std::path::absolute).transpose()? else { continue };
         check_readable(&path, plan)?;
-        config.set(key, path.to_str().with_context(|| format!("{} is not valid UTF-8", shown(&path)))?);
+        config.set(key, utf8(&path)?);
     }
     if args.tls_cert.is_some() {
         INTERFACES.iter().for_each(|(key, port)| config.set_default(key, format!("0.0.0.0:{port}")));

@@ -50,7 +50,7 @@ pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) 
     let encryption = config.require(args.encryption);
     encryption.check(&dir.0)?;
     config.get("audit-log").into_iter().try_for_each(|log| encryption.check(&dir.0.join(log)))?;
-    let is_new = dir.cluster()?.is_none();
+    let cluster = dir.cluster()?;
     if let Some(user) = service::user(PROGRAM, plan)?.filter(|_| !dir.0.exists()) {
         let path = dir.0.clone();
         plan.step(format!("create {}", shown(&path)), move || create_data_dir(&path, user));
@@ -68,15 +68,11 @@ pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) 
     }
     let advertise = config.get("advertise").map(values::advertised).transpose().context(CONFIG)?;
     let name = config.get("name").map_or_else(host_name, str::to_owned);
-    let creates = is_new && token.is_none();
-    match token {
-        Some(token) => plan_join(target, token, (&dir, name), advertise.clone(), plan)?,
-        None if is_new => plan_creation(target, &dir, args.replicas, advertise.clone(), plan)?,
-        None => plan.found(format!(
-            "the master of cluster {} in {}",
-            dir.cluster()?.unwrap_or_default(),
-            shown(&dir.0)
-        )),
+    let creates = cluster.is_none() && token.is_none();
+    match (token, cluster) {
+        (Some(token), _) => plan_join(target, token, (&dir, name), advertise.clone(), plan)?,
+        (None, None) => plan_creation(target, &dir, args.replicas, advertise.clone(), plan)?,
+        (None, Some(cluster)) => plan.found(format!("the master of cluster {cluster} in {}", shown(&dir.0))),
     }
     let listen = Endpoint::parse(config.get("listen").unwrap_or("0.0.0.0"), port::MASTER).context(CONFIG)?;
     let is_changed = config.plan(plan)?;
@@ -89,7 +85,7 @@ pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) 
             "--replicas applies only to a new cluster; change the goal of this one with `dfs goal set`",
         );
     }
-    if args.enrol.is_tokenless() {
+    if args.enrol.token_file.is_none() {
         plan.next(NEXT);
     }
     if creates && advertise.is_none() {
@@ -126,11 +122,9 @@ fn plan_creation(
     // An existing credential shows that the administrator meant to join a cluster, not to create one.
     let joined = [PrincipalRole::Master, PrincipalRole::ChunkServer, PrincipalRole::Client]
         .map(dfs_auth::paths::default_credential);
-    let evidence =
-        joined.into_iter().find(|path| path.exists()).map(|path| format!("{} exists", shown(path)));
-    if let Some(evidence) =
-        target.master.as_ref().map(|_| "a master's address is given".to_owned()).or(evidence)
-    {
+    let joined = joined.iter().find(|path| path.exists()).map(|path| format!("{} exists", shown(path)));
+    let named = target.master.as_ref().map(|_| "a master's address is given".to_owned());
+    if let Some(evidence) = named.or(joined) {
         bail!(
             "no cluster was created, because {evidence}; to join that cluster, give --token-file with a token from \
              `dfs token create --role master`"
@@ -164,14 +158,12 @@ fn plan_join(
         }
         return Ok(());
     }
-    plan.step(
-        format!("join cluster {} at {masters} with the data directory {at}", token.cluster),
-        move || {
-            let advertise = advertise.as_ref().filter(|_| !is_member);
-            join::master::join(&token, &masters, &dir, (&name, advertise), false)?;
-            join::master::add_admin(&dir, &masters, &name)
-        },
-    );
+    let what = format!("join cluster {} at {masters} with the data directory {at}", token.cluster);
+    plan.step(what, move || {
+        let advertise = advertise.as_ref().filter(|_| !is_member);
+        join::master::join(&token, &masters, &dir, (&name, advertise), false)?;
+        join::master::add_admin(&dir, &masters, &name)
+    });
     Ok(())
 }
 

@@ -90,10 +90,8 @@ fn was_edited_since_start(unit: &str, config: &Path) -> Option<bool> {
     let show = ["TZ=UTC", "systemctl", "show", "--property=ExecMainStartTimestamp", "--value", unit];
     let text = run("env", &show).ok()?;
     let started = text.trim().split_once(' ')?.1.replace(" UTC", "Z").parse::<jiff::Timestamp>().ok()?;
-    Some(
-        config.metadata().ok()?.modified().ok()?
-            >= SystemTime::try_from(started).ok()? + Duration::from_secs(1),
-    )
+    let edited = config.metadata().ok()?.modified().ok()?;
+    Some(edited >= SystemTime::try_from(started).ok()? + Duration::from_secs(1))
 }
 
 /// Returns the IDs of a service's user, or `None` without its package, if nothing is to be started.

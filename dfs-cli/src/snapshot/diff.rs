@@ -118,12 +118,8 @@ fn by_path(diff: &Diff) -> Vec<Change> {
 /// Joins the removed and added names of one inode to renames, and those of one path to replacements.
 fn by_inode(diff: &Diff) -> Vec<Change> {
     // A name can move into a new directory of the same path.
-    let added: BTreeSet<_> = diff
-        .new
-        .changes()
-        .filter(|(_, it)| it.naming == Naming::Added)
-        .map(|(at, it)| (it.attr.ino.live(), diff.new.path(at)))
-        .collect();
+    let added = diff.new.changes().filter(|(_, it)| it.naming == Naming::Added);
+    let added = BTreeSet::from_iter(added.map(|(at, it)| (it.attr.ino.live(), diff.new.path(at))));
     let (mut removed, mut in_place) = (BTreeMap::<Ino, VecDeque<Change>>::new(), BTreeSet::new());
     for (index, entry) in diff.old.changes() {
         let name = (entry.attr.ino.live(), diff.old.path(index));
@@ -168,9 +164,8 @@ fn by_inode(diff: &Diff) -> Vec<Change> {
 /// Returns the directories whose new mtime needs no mention, because their added or removed names explain it.
 fn directories_with_changed_names(diff: &Diff) -> BTreeSet<Ino> {
     let dirs = [&diff.old, &diff.new].into_iter().flat_map(|tree| {
-        tree.nodes
-            .iter()
-            .filter(|dir| dir.children.iter().any(|at| tree.nodes[*at].entry.naming != Naming::Kept))
+        let has_changed = |at: &usize| tree.nodes[*at].entry.naming != Naming::Kept;
+        tree.nodes.iter().filter(move |dir| dir.children.iter().any(has_changed))
     });
     dirs.map(|dir| dir.entry.attr.ino.live()).collect()
 }

@@ -1,7 +1,7 @@
 //! `dfs snapshot limit`: shows and sets the number of snapshots per user, and shows their usage.
 
 use anyhow::Context;
-use dfs_proto::protect::{SnapshotCharges, SnapshotLimit};
+use dfs_proto::protect::SnapshotLimit;
 
 use crate::accounts::user_name;
 use crate::connect::Target;
@@ -10,8 +10,7 @@ use crate::output::{Table, bytes, counted, print_json, say};
 pub(super) fn run(target: &Target, set: Option<u32>) -> anyhow::Result<()> {
     let charges = crate::quota::connect(target)?.call_protect(&SnapshotLimit { set });
     let verb = if set.is_some() { "change" } else { "read" };
-    let charges: SnapshotCharges =
-        charges.with_context(|| format!("cannot {verb} the limit on snapshots"))?;
+    let charges = charges.with_context(|| format!("cannot {verb} the limit on snapshots"))?;
     if target.json {
         return print_json(&charges);
     }
@@ -21,17 +20,13 @@ pub(super) fn run(target: &Target, set: Option<u32>) -> anyhow::Result<()> {
             say!("Each user other than root may have {}.", counted(count.into(), "snapshot", "snapshots"))
         }
     }
-    let mut table = Table::new(&["USER", "SNAPSHOTS", "DATA HELD", "METADATA HELD"]);
-    for user in &charges.users {
-        table.plain_row([
-            user_name(user.uid),
-            user.snapshots.to_string(),
-            bytes(user.bytes),
-            bytes(user.metadata_bytes),
-        ]);
-    }
     if !charges.users.is_empty() {
-        table.print();
+        Table::of(&charges.users)
+            .plain("USER", |user| user_name(user.uid))
+            .plain("SNAPSHOTS", |user| user.snapshots)
+            .plain("DATA HELD", |user| bytes(user.bytes))
+            .plain("METADATA HELD", |user| bytes(user.metadata_bytes))
+            .print();
     }
     Ok(())
 }

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use anyhow::Context;
 use dfs_manage::progress::Progress;
 use dfs_proto::protect::{CountSnapshots, DeleteSnapshot, Freed, Schedule, SnapshotList, SnapshotReport};
-use dfs_proto::words::{in_words, printable_bytes, shell_word};
+use dfs_proto::words::{printable_bytes, shell_word};
 
 use super::{fetch, json, not_found, path_of};
 use crate::connect::Target;
 use crate::location::Location;
-use crate::output::{bytes, counted, from_root, print_json, say, shown, warn};
+use crate::output::{bytes, complain, counted, from_root, print_json, say, shown, warn};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -78,7 +78,7 @@ pub(super) fn run(target: &Target, dir: &Location, args: &Args) -> anyhow::Resul
         ));
     }
     let last = errors.pop();
-    errors.iter().for_each(|error| warn(&format!("dfs: {}", in_words(error.as_ref()))));
+    errors.iter().for_each(complain);
     last.map_or(Ok(()), Err)
 }
 
@@ -106,9 +106,9 @@ fn dry_run(
     }
     snapshots.iter().for_each(|one| say!("Would delete {}.", label(one)));
     let count = counted(snapshots.len() as u64, "snapshot", "snapshots");
+    let freed = bytes(freed);
     say!(
-        "Removing {count} would free {} of file data, without replicas. Disks with reflinks free less.",
-        bytes(freed)
+        "Removing {count} would free {freed} of file data, without replicas. Disks with reflinks free less."
     );
     if trash_bytes > 0 {
         say!("Another {} is freed once it has left the trash.", bytes(trash_bytes));

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use dfs_manage::retry::new_token;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{CopyProgress, CopyTree};
@@ -20,13 +20,8 @@ use crate::output::{counted, shown};
 
 pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&Path>) -> anyhow::Result<()> {
     let (snapshot, root) = (find(dir, name)?, path_of(&dir.dir, name));
-    let mut request = CopyTree {
-        token: new_token()?,
-        from: snapshot.ino,
-        parent: dir.directory()?,
-        name: None,
-        exclusive: false,
-    };
+    let (token, parent) = (new_token()?, dir.directory()?);
+    let mut request = CopyTree { token, from: snapshot.ino, parent, name: None, exclusive: false };
     let mut selected = PathBuf::new();
     if let Some(path) = path {
         let is_visible = dir.inode_at(&root).is_ok_and(|ino| ino == snapshot.ino);
@@ -39,7 +34,11 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
             .with_context(|| format!("snapshot {} of {} has no {}", shown(name), dir.name(), shown(path)))?;
         if below.parent().is_some() {
             let existing = existing_parent(&dir.dir, &below)?;
-            aim(&mut request, dir, &root, &below, existing)?;
+            // The master creates the directories between `existing` and the path, so a refused restore leaves none behind.
+            let from = if Some(existing) == below.parent() { &below } else { existing };
+            request.from = dir.inode_at(&root.join(from))?;
+            request.parent = dir.inode_at(&dir.dir.join(existing))?;
+            request.name = Some(Name::from(below.strip_prefix(existing)?.as_os_str().as_bytes()));
             selected = below;
         }
     }
@@ -80,31 +79,11 @@ fn existing_parent<'a>(live: &Path, below: &'a Path) -> anyhow::Result<&'a Path>
     while let Some(parent) = parents.pop() {
         let path = live.join(parent);
         match path.symlink_metadata() {
-            Ok(found) => ensure!(
-                found.is_dir(),
-                "{} is no longer a directory; restore that path instead",
-                shown(&path)
-            ),
+            Ok(found) if found.is_dir() => deepest = parent,
+            Ok(_) => bail!("{} is no longer a directory; restore that path instead", shown(&path)),
             Err(error) if error.kind() == ErrorKind::NotFound => break,
             Err(error) => return Err(error).with_context(|| shown(&path)),
         }
-        deepest = parent;
     }
     Ok(deepest)
-}
-
-/// Makes `below` the request's target. The master creates the directories between `existing` and it, so that a refused
-/// restore leaves none behind.
-fn aim(
-    request: &mut CopyTree,
-    dir: &Location,
-    root: &Path,
-    below: &Path,
-    existing: &Path,
-) -> anyhow::Result<()> {
-    let from = if Some(existing) == below.parent() { below } else { existing };
-    request.from = dir.inode_at(&root.join(from))?;
-    request.parent = dir.inode_at(&dir.dir.join(existing))?;
-    request.name = Some(Name::from(below.strip_prefix(existing)?.as_os_str().as_bytes()));
-    Ok(())
 }

@@ -19,7 +19,7 @@ use rustix::fs::FileType;
 use tempfile::NamedTempFile;
 
 use crate::connect::{Connection, Target};
-use crate::output::{date, print_json, shown, warn};
+use crate::output::{counted, date, print_json, shown, warn};
 use crate::secure::admin_connection;
 use crate::values;
 
@@ -119,12 +119,8 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let token = assemble(target, &conn, (args.role, secret), &created)?;
     let id = PrincipalId(request.hash.short());
     if let Some((file, path)) = output.zip(path) {
-        store(file, path, &token).with_context(|| {
-            format!(
-                "token {id} is lost, and `dfs token revoke {id}` removes it: cannot write {}",
-                shown(path)
-            )
-        })?;
+        let lost = format!("token {id} is lost, and `dfs token revoke {id}` removes it");
+        store(file, path, &token).with_context(|| format!("{lost}: cannot write {}", shown(path)))?;
     }
     if target.json {
         return print_json(&serde_json::json!({
@@ -142,7 +138,7 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     // The command at the other end of a pipe reports the rest.
     let is_piped = rustix::fs::fstat(std::io::stdout())
         .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
-    let uses = if args.uses == 1 { "1 use".to_owned() } else { format!("{} uses", args.uses) };
+    let uses = counted(args.uses.into(), "use", "uses");
     warn(&format!("created {} token {id}: {uses}, until {}", token.role, date(created.expires_unix_s)));
     if path.is_none() && is_piped && std::io::stderr().is_terminal() {
         return Ok(());
@@ -166,21 +162,26 @@ fn assemble(
     Ok(Token { role, cluster: created.cluster, authority: created.authority, secret, masters })
 }
 
+/// Returns the request for a token with one use, no name and no export.
+pub(crate) fn single_use(secret: &TokenSecret, role: PrincipalRole, lifetime_s: u64) -> CreateToken {
+    CreateToken {
+        hash: secret.hash(),
+        role,
+        name: None,
+        uses: 1,
+        lifetime_s,
+        path: None,
+        read_only: false,
+        squash: Squash::None,
+        squash_groups: SquashGroups::default(),
+    }
+}
+
 /// Creates a token that this process redeems at once.
 pub(crate) fn for_this_machine(target: &Target, role: PrincipalRole) -> anyhow::Result<Token> {
     const LIFETIME_S: u64 = 300;
     let (secret, conn) = (TokenSecret::generate()?, admin_connection(target)?);
-    let args = Args {
-        role,
-        name: None,
-        path: None,
-        ro: false,
-        squash: None,
-        uses: 1,
-        lifetime_s: LIFETIME_S,
-        output: None,
-    };
-    let created = log(&conn, &args.request(secret.hash())?)?;
+    let created = log(&conn, &single_use(&secret, role, LIFETIME_S))?;
     assemble(target, &conn, (role, secret), &created)
 }
 
@@ -189,11 +190,8 @@ pub(crate) fn addresses_for_others(target: &Target, conn: &Connection) -> anyhow
     conn.call(&ListCredentials { from: Some(PrincipalId(u64::MAX)) })?;
     let members = conn.call(&ListMasters {})?.masters.into_iter().map(|member| member.address);
     let port = if let PeerAddr::Tcp(addr) = conn.addr() { Some(addr.port()) } else { None };
-    let known = TokenCreated {
-        masters: members.filter(|address| !address.is_empty()).collect(),
-        port,
-        ..TokenCreated::default()
-    };
+    let masters = members.filter(|address| !address.is_empty()).collect();
+    let known = TokenCreated { masters, port, ..TokenCreated::default() };
     Ok(addresses(&known, &conn.addr(), &target.credential()?.advertised(), &host_name()))
 }
 

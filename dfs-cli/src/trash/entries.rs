@@ -77,10 +77,8 @@ impl Listing {
         } else {
             (" of yours", " Only its owner and root can see a deleted file.")
         };
-        Ok(format!(
-            "The trash has nothing{whose} for {path}.{others} {}",
-            Retention::fetch(location)?.describe(location)
-        ))
+        let retention = Retention::fetch(location)?.describe(location);
+        Ok(format!("The trash has nothing{whose} for {path}.{others} {retention}"))
     }
 }
 

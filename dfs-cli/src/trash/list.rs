@@ -13,7 +13,7 @@ use super::entries::{Listing, Retention};
 use crate::accounts::user_name;
 use crate::connect::Target;
 use crate::location::{Location, Resolver};
-use crate::output::{Table, bytes, counted, date, print_json, say, shown, span};
+use crate::output::{Table, bytes, counted, date, or_dash, print_json, say, shown, span};
 
 /// The most rows without `--all`. Above the master's limit of versions per name.
 const ROWS_MAX: usize = 200;
@@ -24,7 +24,7 @@ pub(crate) struct Args {
     #[arg(default_value = ".")]
     path: PathBuf,
     /// Only entries deleted within this time, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = super::age)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::age)]
     since: Option<Duration>,
     /// Show every entry, as --json does. By default, a deleted tree is one row, and only the newest 200 rows are shown
     #[arg(long)]
@@ -59,10 +59,8 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     rows.drain(..omitted);
     print(&location, &rows);
     if omitted > 0 {
-        say!(
-            "{} not shown; use --all, --since or a longer path.",
-            counted(omitted as u64, "older row is", "older rows are")
-        );
+        let rows = counted(omitted as u64, "older row is", "older rows are");
+        say!("{rows} not shown; use --all, --since or a longer path.");
     }
     Ok(())
 }
@@ -94,8 +92,7 @@ fn summarise<'a>(items: &'a [Item], path: &Path) -> Vec<Row<'a>> {
 
 fn print(location: &Location, rows: &[Row]) {
     let mut users = HashMap::new();
-    let mut table = Table::new(&["ID", "TIME", "CAUSE", "BY", "EXPIRES IN", "SIZE", "CLIENT", "PATH"]);
-    for Row { item: Item { path, entry }, below, size } in rows {
+    let path = |Row { item: Item { path, entry }, below, .. }: &Row| {
         let mut name = shown(location.spell(path));
         if entry.kind == FileKind::Dir && !name.ends_with('/') {
             name.push('/');
@@ -103,24 +100,24 @@ fn print(location: &Location, rows: &[Row]) {
         if *below > 0 {
             name.push_str(&format!(" (and {} below)", counted(*below, "entry", "entries")));
         }
-        let cause = match entry.cause {
+        name
+    };
+    let mut user = |uid| users.entry(uid).or_insert_with(|| user_name(uid)).clone();
+    Table::of(rows)
+        .plain("ID", |row| row.item.entry.id)
+        .plain("TIME", |row| date(row.item.entry.deleted.sec))
+        .plain("CAUSE", |row| match row.item.entry.cause {
             Cause::Deleted => "deleted",
             Cause::Replaced => "replaced",
             Cause::Truncated => "truncated",
             Cause::SnapshotRestore => "snapshot-restore",
-        };
-        table.plain_row([
-            entry.id.to_string(),
-            date(entry.deleted.sec),
-            cause.to_owned(),
-            users.entry(entry.deleted_by).or_insert_with(|| user_name(entry.deleted_by)).clone(),
-            span(entry.expires_in_s.max(1).saturating_mul(1000)),
-            bytes(*size),
-            entry.client.clone().unwrap_or_else(|| "-".to_owned()),
-            name,
-        ]);
-    }
-    table.print();
+        })
+        .plain("BY", |row| user(row.item.entry.deleted_by))
+        .plain("EXPIRES IN", |row| span(row.item.entry.expires_in_s.max(1).saturating_mul(1000)))
+        .plain("SIZE", |row| bytes(row.size))
+        .plain("CLIENT", |row| or_dash(row.item.entry.client.as_ref()))
+        .plain("PATH", path)
+        .print();
 }
 
 fn json(Item { path, entry }: &Item) -> serde_json::Value {

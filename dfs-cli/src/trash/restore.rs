@@ -34,7 +34,7 @@ pub(crate) struct Args {
     /// A deleted file or directory, or an existing directory to restore its latest deletion
     path: PathBuf,
     /// Only entries deleted within this time, such as 10m. An existing directory gets back all deletions of that time
-    #[arg(long, value_name = "DURATION", value_parser = super::age)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::age)]
     since: Option<Duration>,
     /// Restore under this new path instead
     #[arg(long, value_name = "NEW")]
@@ -65,11 +65,8 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         to.require_parent()?;
     }
     // Missing directories above the path are restored too, so list from the first of them.
-    let top = source
-        .rest
-        .first()
-        .filter(|_| to.is_none())
-        .map_or_else(|| source.path(), |name| source.dir.join(name));
+    let first_missing = source.rest.first().filter(|_| to.is_none());
+    let top = first_missing.map_or_else(|| source.path(), |name| source.dir.join(name));
     let mut listing = Listing::fetch(&source, &top, args.since)?;
     let path = select(&source, &listing, args.id)?;
     if top == path && listing.items.iter().any(|item| item.path == path && item.entry.kind == FileKind::File)
@@ -245,11 +242,8 @@ fn say_left_out(origin: &Location, left_out: &[(&Item, LeftOut)]) {
             items.iter().take(EXAMPLES_MAX).map(|item| shown(origin.spell(&item.path))).collect();
         let more = if items.len() > EXAMPLES_MAX { ", ..." } else { "" };
         if !items.is_empty() {
-            say!(
-                "Left out {} {text}: {}{more}",
-                counted(items.len() as u64, "name", "names"),
-                names.join(", ")
-            );
+            let count = counted(items.len() as u64, "name", "names");
+            say!("Left out {count} {text}: {}{more}", names.join(", "));
         }
     }
     if !left_out.is_empty() {

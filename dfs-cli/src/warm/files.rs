@@ -73,11 +73,8 @@ pub(super) fn roots(paths: &[PathBuf], list: Option<&Path>) -> anyhow::Result<Ve
     let lines = text
         .split(|byte| *byte == separator)
         .map(|line| line.strip_suffix(b"\r").filter(|_| separator != 0).unwrap_or(line));
-    Ok(paths
-        .iter()
-        .cloned()
-        .chain(lines.filter(|line| !line.is_empty()).map(|line| OsStr::from_bytes(line).into()))
-        .collect())
+    let listed = lines.filter(|line| !line.is_empty()).map(|line| OsStr::from_bytes(line).into());
+    Ok(paths.iter().cloned().chain(listed).collect())
 }
 
 /// Returns a path on the mount of `roots`.
@@ -104,7 +101,10 @@ pub(super) fn list(
                 Ok(entry) => (entry.path().to_owned(), entry.depth() == 0, entry.file_type().is_symlink()),
                 Err(error) => {
                     let path = error.path().unwrap_or(&top).to_owned();
-                    failures.add(&path, &cause(error));
+                    // The cause lacks the path that the walker adds.
+                    let cause =
+                        error.into_io_error().unwrap_or_else(|| std::io::Error::other("it is a loop"));
+                    failures.add(&path, &cause);
                     continue;
                 }
             };
@@ -134,9 +134,4 @@ pub(super) fn list(
         }
     }
     Ok(listed)
-}
-
-/// Returns the error without the path that the walker adds.
-fn cause(error: walkdir::Error) -> std::io::Error {
-    error.into_io_error().unwrap_or_else(|| std::io::Error::other("it is a loop"))
 }

@@ -154,9 +154,8 @@ pub fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> F
             _ => {}
         }
     }
-    if let Some(top) =
-        top.filter(|_| !has_contents && !planner.plan.steps.is_empty() && planner.plan.skipped.is_empty())
-    {
+    let is_file_planned = !has_contents && !planner.plan.steps.is_empty() && planner.plan.skipped.is_empty();
+    if let Some(top) = top.filter(|_| is_file_planned) {
         planner.restore_journals(items, top);
     }
     // A directory is removed after its contents, so this order finds it first.
@@ -185,11 +184,10 @@ impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
                 }
             }
             Some(item) => self.plan.left_out.push((item, LeftOut::Routine)),
-            None => versions
-                .iter()
-                .rfind(|item| !is_version(&item.entry))
-                .into_iter()
-                .for_each(|it| self.leave_out(it)),
+            None if let Some(item) = versions.iter().rfind(|it| !is_version(&it.entry)) => {
+                self.leave_out(item)
+            }
+            None => {}
         }
     }
 
@@ -229,9 +227,8 @@ impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
     fn restore_journals(&mut self, items: &'a [Item], database: &Item) {
         let destinations = journals_of(&self.destination(&database.path));
         for (path, to) in journals_of(&database.path).into_iter().zip(destinations) {
-            if let Some(item) =
-                items.iter().rfind(|item| item.path == path && journals::belongs_to(item, database))
-            {
+            let is_own_journal = |item: &&Item| item.path == path && journals::belongs_to(item, database);
+            if let Some(item) = items.iter().rfind(is_own_journal) {
                 self.place(item, to);
             }
         }

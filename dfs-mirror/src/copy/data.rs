@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Copier, Entry};
-use crate::failure::{Result, Side};
+use crate::failure::{Failure, Result, Side};
 use crate::fs::File;
 use crate::metadata::PROGRESS_XATTR;
 use crate::tasks::joined;
@@ -103,9 +103,8 @@ impl Copier {
                 ranges.iter_mut().for_each(|range| range.start = offset.clamp(range.start, range.end));
                 self.transfer.advance(0, (before - total(&ranges)).min(allocated(source)));
             } else {
-                self.target
-                    .force(&[target.ino], async || self.target.remove_xattr(target.ino, PROGRESS_XATTR).await)
-                    .await?;
+                let remove = async || self.target.remove_xattr(target.ino, PROGRESS_XATTR).await;
+                self.target.force(&[target.ino], remove).await?;
             }
         }
         // The old stamp must go before the old data does.
@@ -121,12 +120,10 @@ impl Copier {
             }
             self.write_ranges(source, target, Rc::clone(&file), ranges).await
         };
+        let is_unreadable =
+            |it: &Failure| it.side == Side::Target && matches!(it.error, Error::Io | Error::TimedOut);
         match written.await {
-            Err(it)
-                if self.repairs
-                    && it.side == Side::Target
-                    && matches!(it.error, Error::Io | Error::TimedOut) =>
-            {
+            Err(failure) if self.repairs && is_unreadable(&failure) => {
                 self.target.remove_xattr(target.ino, PROGRESS_XATTR).await?;
                 file.set_len(0).await?;
                 self.fill_new_file(source, Attr { size: 0, ..target }, file).await?
@@ -145,14 +142,9 @@ impl Copier {
         ranges: Vec<Range<u64>>,
     ) -> Result<Attr> {
         let files = [self.source.open(source.ino).await?, Rc::clone(&file)];
-        let mut contents = Contents {
-            source: *source,
-            target,
-            files,
-            pending: VecDeque::new(),
-            size: target.size,
-            checkpointed: Instant::now(),
-        };
+        let (pending, checkpointed) = (VecDeque::new(), Instant::now());
+        let mut contents =
+            Contents { source: *source, target, files, pending, size: target.size, checkpointed };
         let started = self.start_pieces(&mut contents, ranges).await;
         let ended = self.reap(&mut contents, true).await;
         started.and(ended)?;

@@ -13,7 +13,7 @@ impl Copier {
     /// Copies one name. `found` is the target's entry of that name, which has the same kind.
     pub(super) async fn copy_leaf(self: &Rc<Self>, entry: Entry, found: Option<Attr>) -> Result<()> {
         let shared = (entry.source.nlink > 1)
-            .then(|| Rc::clone(self.links.borrow_mut().entry(entry.source.ino).or_default()));
+            .then(|| Rc::clone(self.links.copies.borrow_mut().entry(entry.source.ino).or_default()));
         let mut copy = match &shared {
             Some(shared) => Some(shared.lock().await),
             None => None,
@@ -31,7 +31,7 @@ impl Copier {
         let ino = match found {
             Some(attr) => self.update(&entry, attr).await?,
             None if self.had_inode(&entry) => {
-                self.late_links.borrow_mut().push(entry);
+                self.links.late.borrow_mut().push(entry);
                 return Ok(());
             }
             None => self.create(&entry).await?,
@@ -51,7 +51,7 @@ impl Copier {
             }
             _ => source.rdev == target.rdev,
         };
-        Ok(is_alike && (target.nlink < 2 || self.claimed.borrow_mut().insert(target.ino)))
+        Ok(is_alike && (target.nlink < 2 || self.links.claimed.borrow_mut().insert(target.ino)))
     }
 
     async fn create(self: &Rc<Self>, entry: &Entry) -> Result<Ino> {
@@ -77,7 +77,8 @@ impl Copier {
             attr = self.update_file(entry, attr).await?;
         }
         // The removal of another name may be about to put the old flags back.
-        let _turn = if attr.nlink > 1 && attr.xattrs { Some(self.flags.lock().await) } else { None };
+        let may_race = attr.nlink > 1 && attr.xattrs;
+        let _turn = if may_race { Some(self.links.flags.lock().await) } else { None };
         self.copy_metadata(entry.source, attr).await?;
         Ok(attr.ino)
     }
@@ -96,12 +97,12 @@ impl Copier {
 
     /// Adds the names that had to wait for another name of their file, and corrects their directories' metadata.
     pub(super) async fn link_late(&self) -> Result<()> {
-        let mut entries = self.late_links.take();
+        let mut entries = self.links.late.take();
         entries.sort_by_key(|entry| entry.dir.target);
         for siblings in entries.chunk_by(|a, b| a.dir.target == b.dir.target) {
             for entry in siblings {
-                let copy =
-                    self.links.borrow().get(&entry.source.ino).and_then(|copy| *copy.try_lock().ok()?);
+                let copies = &self.links.copies;
+                let copy = copies.borrow().get(&entry.source.ino).and_then(|copy| *copy.try_lock().ok()?);
                 let linked = match copy {
                     Some(ino) => self.link(entry, None, ino).await,
                     None => Err(self.target.failure(Error::NotFound)),

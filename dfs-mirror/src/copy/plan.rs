@@ -75,11 +75,8 @@ impl Plan {
         let files =
             self.diff.new.changes().map(|(_, entry)| entry).filter(|it| it.attr.kind == FileKind::File);
         let each = files.filter(|it| it.attr.nlink < 2 || seen.insert(it.attr.ino)).map(|entry| {
-            let changed = self
-                .ranges(entry)
-                .iter()
-                .map(|it| it.end.saturating_sub(it.start))
-                .fold(0, u64::saturating_add);
+            let lengths = self.ranges(entry).into_iter().map(|it| it.end.saturating_sub(it.start));
+            let changed = lengths.fold(0, u64::saturating_add);
             allocated(&entry.attr).min(if entry.differences.is_some() { changed } else { u64::MAX })
         });
         each.fold(0, u64::saturating_add)
@@ -87,28 +84,24 @@ impl Plan {
 
     /// Returns the paths in a diff of the target, from before this plan to after it, that the plan does not explain.
     pub(crate) fn unexplained<'a>(&'a self, target: &'a Diff) -> impl Iterator<Item = PathBuf> {
-        [(&self.diff.old, &target.old), (&self.diff.new, &target.new)].into_iter().flat_map(
-            |(planned, seen)| {
-                // `twins[i]` is the node of the planned tree that has the same path as node `i` of the target's tree.
-                let mut twins = vec![None; seen.nodes.len()];
-                twins.iter_mut().take(1).for_each(|root| *root = Some(0));
-                for dir in 0..twins.len() {
-                    let by_name: HashMap<_, _> = twins[dir]
-                        .into_iter()
-                        .flat_map(|twin| children(planned, twin))
-                        .map(|(at, it)| (&it.name, at))
-                        .collect();
-                    children(seen, dir).for_each(|(at, entry)| twins[at] = by_name.get(&entry.name).copied());
-                }
-                let is_planned = move |at: usize, naming| {
-                    twins[at].is_some_and(|twin| planned.nodes[twin].entry.naming == naming)
-                };
-                seen.visible_changes()
-                    .filter(move |(at, it)| !is_planned(*at, it.naming))
-                    .map(|(at, _)| seen.path(at))
-            },
-        )
+        let pairs = [(&self.diff.old, &target.old), (&self.diff.new, &target.new)];
+        pairs.into_iter().flat_map(|(planned, seen)| unplanned(planned, seen))
     }
+}
+
+/// Returns the paths of the changes in `seen` that `planned` does not have.
+fn unplanned(planned: &Tree, seen: &Tree) -> impl Iterator<Item = PathBuf> {
+    // `twins[i]` is the node of the planned tree that has the same path as node `i` of the target's tree.
+    let mut twins = vec![None; seen.nodes.len()];
+    twins.iter_mut().take(1).for_each(|root| *root = Some(0));
+    for dir in 0..twins.len() {
+        let candidates = twins[dir].into_iter().flat_map(|twin| children(planned, twin));
+        let by_name: HashMap<_, _> = candidates.map(|(at, it)| (&it.name, at)).collect();
+        children(seen, dir).for_each(|(at, entry)| twins[at] = by_name.get(&entry.name).copied());
+    }
+    let planned_naming = move |at: usize| twins[at].map(|twin| planned.nodes[twin].entry.naming);
+    let others = seen.visible_changes().filter(move |(at, it)| planned_naming(*at) != Some(it.naming));
+    others.map(|(at, _)| seen.path(at))
 }
 
 pub(super) fn children(tree: &Tree, node: usize) -> impl Iterator<Item = (usize, &DiffEntry)> {

@@ -81,7 +81,7 @@ impl Copier {
         if attr.kind == FileKind::Dir || attr.nlink < 2 || !attr.xattrs {
             return self.target.force(&[dir, attr.ino], change).await;
         }
-        let _turn = self.flags.lock().await;
+        let _turn = self.links.flags.lock().await;
         match self.target.unprotected(attr.ino, self.target.force(&[dir], change)).await {
             // Its last name has gone.
             Err(failure) if failure.error == Error::Stale && self.target.getattr(attr.ino).await.is_err() => {
@@ -127,9 +127,8 @@ impl Copier {
         };
         let entries = self.target.list(dir.ino).await?.into_iter();
         let number = |name: &[u8]| Some(Ino(str::from_utf8(name).ok()?.parse().ok()?));
-        self.holding
-            .entries
-            .replace(entries.filter_map(|(name, attr)| Some((number(&name)?, attr))).collect());
+        let held = entries.filter_map(|(name, attr)| Some((number(&name)?, attr)));
+        self.holding.entries.replace(held.collect());
         self.holding.ino.replace(Some(dir.ino));
         Ok(())
     }

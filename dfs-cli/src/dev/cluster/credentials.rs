@@ -5,13 +5,14 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use dfs_proto::conn::MasterList;
-use dfs_proto::security::{CreateToken, Mode, PrincipalRole, Squash, Token, TokenSecret};
+use dfs_proto::security::{Mode, PrincipalRole, Token, TokenCreated, TokenSecret};
 
 use super::Cluster;
 use crate::dev::member::Member;
 use crate::dev_dir::{ADMIN, admin_credential, authority};
 use crate::master_dir::{MasterDir, authority_of};
 use crate::output::shown;
+use crate::token::create;
 
 /// A token is used at once.
 const TOKEN_LIFETIME_S: u64 = 60;
@@ -23,12 +24,10 @@ impl Cluster {
 
     /// Moves a new cluster's admin credential to the top, where it survives the loss of the first master.
     pub(super) fn adopt_admin_credential(&self, first: &MasterDir) -> anyhow::Result<()> {
-        let created = first.files().admin_credential();
+        let (created, top) = (first.files().admin_credential(), self.dir.join(ADMIN));
         // The master's directory may be on another filesystem.
-        std::fs::rename(&created, self.dir.join(ADMIN))
-            .or_else(|_| {
-                std::fs::copy(&created, self.dir.join(ADMIN)).and_then(|_| std::fs::remove_file(&created))
-            })
+        std::fs::rename(&created, &top)
+            .or_else(|_| std::fs::copy(&created, &top).and_then(|_| std::fs::remove_file(&created)))
             .with_context(|| format!("cannot move {}", shown(&created)))
     }
 
@@ -59,25 +58,9 @@ impl Cluster {
             return Ok(());
         }
         let (role, secret) = (role(member), TokenSecret::generate()?);
-        let request = CreateToken {
-            hash: secret.hash(),
-            role,
-            name: None,
-            uses: 1,
-            lifetime_s: TOKEN_LIFETIME_S,
-            path: None,
-            read_only: false,
-            squash: Squash::None,
-            squash_groups: Default::default(),
-        };
-        let created = crate::token::create::log(&conn, &request).with_context(failed)?;
-        let token = Token {
-            role,
-            cluster: created.cluster,
-            authority: created.authority,
-            secret,
-            masters: Vec::new(),
-        };
+        let request = create::single_use(&secret, role, TOKEN_LIFETIME_S);
+        let TokenCreated { cluster, authority, .. } = create::log(&conn, &request).with_context(failed)?;
+        let token = Token { role, cluster, authority, secret, masters: Vec::new() };
         let masters = MasterList::parse(&self.master_addr()?)?;
         crate::join::enrol(&token, &masters, &member.to_string(), &path).map(drop).with_context(failed)
     }

@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -63,10 +62,6 @@ struct Account {
 }
 
 impl Cluster {
-    pub(crate) fn has_gateway(&self) -> bool {
-        self.spec.gateway
-    }
-
     pub(crate) fn gateway_access(&self) -> anyhow::Result<Access> {
         let missing = || {
             let dir = shown(&self.dir);
@@ -115,7 +110,7 @@ impl Cluster {
             }
             self.manage::<IgnoredAny>("key", &[&"revoke", &old.key.access_key_id], "")?;
         }
-        let password = random_password()?;
+        let password = dfs_accounts::secret::token();
         let set_password: &[&dyn AsRef<OsStr>] = match account {
             Some(_) => &[&"passwd", &ACCOUNT, &"--password-stdin"],
             None => &[&"create", &ACCOUNT, &"--password-stdin", &"--uid=0", &"--root=/"],
@@ -148,13 +143,9 @@ impl Cluster {
             .stdin(stdin)
             .stderr(Stdio::piped())
             .output()?;
-        let message = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            output.status.success(),
-            "{} ({})",
-            message.trim().trim_start_matches("dfs: "),
-            output.status
-        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let message = stderr.trim().trim_start_matches("dfs: ");
+        ensure!(output.status.success(), "{message} ({})", output.status);
         serde_json::from_slice(&output.stdout).with_context(|| format!("invalid output from `dfs {group}`"))
     }
 
@@ -170,11 +161,4 @@ impl Cluster {
     fn token_file(&self) -> PathBuf {
         self.dir.join("gateway/hadoop.token")
     }
-}
-
-/// Returns 128 random bits in hexadecimal.
-fn random_password() -> std::io::Result<String> {
-    let mut bytes = [0; 16];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
 }

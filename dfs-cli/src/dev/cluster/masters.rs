@@ -141,19 +141,15 @@ impl Cluster {
         let _waiting = Progress::show("forming the group of masters");
         let addrs: Vec<String> = masters.iter().filter_map(|master| self.addr(*master)).collect();
         let target = self.target()?;
-        let formed = Deadline::after(START_TIMEOUT).poll(|| {
+        let formed = Deadline::after(START_TIMEOUT).wait_for(|| {
             match target.connection(None).and_then(|conn| leader_report(&conn)) {
-                Ok(report) => Ok(is_formed(&report, &addrs).then_some(())),
-                Err(error) if error.is::<NoLeader>() => Ok(None),
-                Err(error) => Err(error),
+                Err(error) if error.is::<NoLeader>() => Ok(false),
+                report => Ok(is_formed(&report?, &addrs)),
             }
         })?;
-        formed.with_context(|| {
-            format!(
-                "the masters have not formed a group after {START_TIMEOUT:?}; see {}",
-                self.dir.join("log").display()
-            )
-        })
+        let log = self.dir.join("log");
+        ensure!(formed, "the masters have not formed a group after {START_TIMEOUT:?}; see {}", log.display());
+        Ok(())
     }
 
     /// Returns whether this master's directory was removed from the group or rolled back.

@@ -83,16 +83,12 @@ fn latest(items: &[&Item], is_missing: impl Fn(&Item) -> bool) -> HashSet<u64> {
         if passed.contains(&items[end].entry.id) {
             continue;
         }
-        let (mut deletion, mut taken) = (
-            Deletion { start: u64::MAX, request_start: u64::MAX, ..Deletion::default() },
-            Vec::<&Item>::new(),
-        );
+        let mut deletion = Deletion { start: u64::MAX, request_start: u64::MAX, ..Deletion::default() };
+        let mut taken = Vec::<&Item>::new();
         for item in items[..=end].iter().rev().filter(|item| !passed.contains(&item.entry.id)) {
-            if item.entry.id < deletion.request_start
-                && deletion
-                    .first
-                    .is_some_and(|first| elapsed(item.entry.deleted, first.deleted) >= PROCESS_GAP)
-            {
+            let is_long_before =
+                |first: &TrashEntry| elapsed(item.entry.deleted, first.deleted) >= PROCESS_GAP;
+            if item.entry.id < deletion.request_start && deletion.first.is_some_and(is_long_before) {
                 break;
             }
             taken.extend(deletion.take(&item.entry, &starts).then_some(*item));
@@ -195,9 +191,8 @@ impl<'a> Deletion<'a> {
             if remover.is_request() {
                 self.start = self.start.min(starts.sources[&remover.process]);
                 self.request_start = self.request_start.min(starts.runs[&run_of(remover)]);
-                self.trees.extend(
-                    (entry.kind == FileKind::Dir && remover.is_recursive_request()).then_some(entry.ino),
-                );
+                let is_tree = entry.kind == FileKind::Dir && remover.is_recursive_request();
+                self.trees.extend(is_tree.then_some(entry.ino));
             }
         }
         self.first = Some(entry);
