@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Parser;
 use dfs_accounts::ClusterArgs;
 use dfs_admin::AdminArgs;
@@ -140,10 +140,8 @@ impl Config {
             self.webhdfs_checksum_block_size.is_none_or(|size| size > 0 && size.is_multiple_of(512)),
             "--webhdfs-checksum-block-size must be a positive multiple of 512 bytes, such as 128MiB"
         );
-        ensure!(
-            (1..=86_400).contains(&self.lifecycle_day.as_secs()),
-            "--lifecycle-day must be from 1s to 1d"
-        );
+        let day_s = self.lifecycle_day.as_secs();
+        ensure!((1..=86_400).contains(&day_s), "--lifecycle-day must be from 1s to 1d");
         self.public_url.iter().try_for_each(|url| check_url("public-url", url))?;
         self.webhdfs_peer.iter().try_for_each(|url| check_url("webhdfs-peer", url))
     }
@@ -161,15 +159,12 @@ pub(crate) fn check_exposure(interface: Interface, endpoint: &Endpoint, tls: boo
 }
 
 fn check_url(option: &str, text: &str) -> anyhow::Result<()> {
-    match text.parse::<axum::http::Uri>() {
-        Ok(url)
-            if matches!(url.scheme_str(), Some("http" | "https"))
-                && url.path_and_query().is_none_or(|rest| rest == "/") =>
-        {
-            Ok(())
-        }
-        _ => bail!("--{option} {text}: expected a URL without a path, such as https://files.example.com"),
-    }
+    let is_origin = text.parse::<axum::http::Uri>().is_ok_and(|url| {
+        matches!(url.scheme_str(), Some("http" | "https"))
+            && url.path_and_query().is_none_or(|rest| rest == "/")
+    });
+    ensure!(is_origin, "--{option} {text}: expected a URL without a path, such as https://files.example.com");
+    Ok(())
 }
 
 fn size(text: &str) -> Result<u64, BadValue> {

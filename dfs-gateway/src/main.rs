@@ -68,10 +68,8 @@ fn start(config: Config, settings: Settings<Config>) -> anyhow::Result<()> {
     descriptors::init();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     // Together, the arenas keep no more than the cache may hold.
-    let share = config.cache_size / runtime.metrics().num_workers() as u64;
-    dfs_daemon::heap::configure(
-        i32::try_from(share).unwrap_or(i32::MAX).clamp(HEAP_SPARE_MIN, HEAP_SPARE_MAX),
-    );
+    let share = i32::try_from(config.cache_size / runtime.metrics().num_workers() as u64).unwrap_or(i32::MAX);
+    dfs_daemon::heap::configure(share.clamp(HEAP_SPARE_MIN, HEAP_SPARE_MAX));
     reload::on_hangup(runtime.handle(), settings, str::to_owned);
     let result = runtime.block_on(run::run(config));
     runtime.shutdown_background();

@@ -65,8 +65,10 @@ use service::{Operations, Service};
 /// Returns the interface, and starts to apply lifecycle rules.
 pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     let domain = gateway.config.s3_domain.as_deref().map(Domain::new).transpose()?;
-    let service = Arc::new(Service::new(gateway));
-    let mut builder = S3ServiceBuilder::new(Operations(Arc::clone(&service)));
+    let settings = settings::Store::new(&gateway.cluster.state);
+    let service =
+        Arc::new(Service { gateway, settings, changed_rules: Default::default(), locks: Default::default() });
+    let mut builder = S3ServiceBuilder::new(Operations);
     if let Some(domain) = &domain {
         builder.set_host(domain.clone());
     }

@@ -27,7 +27,7 @@ use body::{DISCARD_MAX, DISCARD_TIME_MAX};
 use exchange::Connection;
 pub(crate) use exchange::Peer;
 pub(crate) use revocation::Basis;
-use stream::{Guarded, MayPause};
+use stream::Guarded;
 pub(crate) use tls::Tls;
 
 /// How long a client may make no progress: on an idle connection, or within a request or a response.
@@ -128,20 +128,10 @@ impl Server {
         routes: Router,
         activity: Arc<Activity>,
     ) -> anyhow::Result<()> {
-        let (gateway, local, is_tls) = (Arc::clone(&self.gateway), stream.local_addr()?, self.tls.is_some());
-        let may_pause = MayPause::default();
-        let (mut stream, bases) = (Guarded::new(stream, &may_pause)?, Arc::default());
-        let connection = Arc::new(Connection {
-            gateway,
-            interface,
-            routes,
-            activity,
-            addr,
-            local,
-            is_tls,
-            may_pause,
-            bases: Arc::clone(&bases),
-        });
+        let (gateway, peer) =
+            (Arc::clone(&self.gateway), Peer::new(addr, stream.local_addr()?, self.tls.is_some()));
+        let (mut stream, bases) = (Guarded::new(stream, &peer.may_pause)?, Arc::clone(&peer.bases));
+        let connection = Arc::new(Connection { gateway, interface, routes, activity, peer });
         let serve = async {
             match &self.tls {
                 Some(tls) => {

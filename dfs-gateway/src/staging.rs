@@ -47,7 +47,7 @@ impl From<fs::Error> for Error {
     }
 }
 
-/// Converts an error in an upload's directory.
+/// Converts an error in an upload's directory, whose own message would name the state directory.
 pub(crate) fn in_upload(error: fs::Error) -> Error {
     match error.errno() {
         libc::ENOENT => Error::Gone,

@@ -47,13 +47,13 @@ pub(crate) async fn receive<E>(
 
 /// Streams a range of a file. The stream fails, which aborts the response, if the file ends early.
 ///
-/// With `opened`, it also fails before its end if the contents have changed since those attributes, so a client never completes a
+/// It also fails before its end if the contents have changed since the attributes `opened`, so a client never completes a
 /// download that mixes two versions. A file that has grown passes if it still has the bytes that were sent. A replaced or deleted
 /// file is streamed to its end.
 pub(crate) fn send(
     file: File,
     range: Range<u64>,
-    opened: Option<Metadata>,
+    opened: Metadata,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     file.limit_read_ahead(range.end);
     let download = Download { sent: Pass::new(range.clone()), file, range, opened, check: None };
@@ -93,7 +93,7 @@ impl Pass {
 struct Download {
     file: File,
     range: Range<u64>,
-    opened: Option<Metadata>,
+    opened: Metadata,
     sent: Pass,
     /// The second reading of a file that has grown, and the bytes that are withheld until it ends.
     check: Option<(Pass, Bytes)>,
@@ -103,10 +103,10 @@ impl Download {
     async fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
         if !self.sent.rest.is_empty() {
             let piece = self.sent.read(&self.file).await?;
-            let Some(before) = self.opened.as_ref().filter(|_| self.sent.rest.is_empty()) else {
+            if !self.sent.rest.is_empty() {
                 return Ok(Some(piece));
-            };
-            let now = self.file.metadata().await?;
+            }
+            let (before, now) = (&self.opened, self.file.metadata().await?);
             if version(&now) == version(before) {
                 return Ok(Some(piece));
             }

@@ -29,7 +29,6 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::http::StatusCode;
 use axum::routing::{get, post};
 use dfs_accounts::logins::Session;
 use tokio::sync::Semaphore;
@@ -38,6 +37,7 @@ use crate::accounts::Cache;
 use crate::gateway::Gateway;
 use crate::shares::Shares;
 use error::Error;
+use progress::action;
 
 /// The largest JSON request. Two paths fit, even if every byte is escaped.
 const JSON_MAX: usize = 128 << 10;
@@ -49,7 +49,8 @@ struct Web {
     shares: Shares,
     /// The records of logins, by their version.
     sessions: Cache<Session>,
-    archives: archive::Memory,
+    /// The bytes that are free for the indexes of archives.
+    archive_memory: Arc<Semaphore>,
     completions: resumable::Completions,
     thumbnails: thumbnail::Thumbnails,
     /// Turns for the requests that hold trash entries in memory.
@@ -60,7 +61,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
     let web = Arc::new(Web {
         shares: Shares::new(&gateway.cluster.state),
         sessions: Cache::default(),
-        archives: archive::Memory::new(),
+        archive_memory: Arc::new(Semaphore::new(archive::MEMORY_MAX)),
         completions: resumable::Completions::default(),
         thumbnails: thumbnail::Thumbnails::new(),
         trash_turns: Semaphore::new(trash::REQUESTS_MAX),
@@ -75,22 +76,22 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
         .route("/api/password", post(session::change_password))
         .route("/api/space", get(listing::space))
         .route("/api/move", post(edit::rename))
-        .route("/api/copy", post(copy::copy))
-        .route("/api/delete", post(delete::delete))
-        .route("/api/delete/undo", post(delete::undo))
+        .route("/api/copy", action(copy::copy))
+        .route("/api/delete", action(delete::delete))
+        .route("/api/delete/undo", action(delete::undo))
         .route("/api/trash", get(trash::list).delete(trash::empty))
-        .route("/api/trash/restore", post(trash::restore))
-        .route("/api/trash/purge", post(trash::purge))
-        .route("/api/versions", get(versions::list).post(versions::restore))
+        .route("/api/trash/restore", action(trash::restore))
+        .route("/api/trash/purge", action(trash::purge))
+        .route("/api/versions", get(versions::list).merge(action(versions::restore)))
         .route("/api/versions/terms", get(versions::terms))
         .route("/api/snapshots", get(snapshots::list).post(snapshots::create).delete(snapshots::delete))
-        .route("/api/snapshots/restore", post(snapshots::restore))
+        .route("/api/snapshots/restore", action(snapshots::restore))
         .route("/api/links", get(links::list).post(links::create).delete(links::revoke))
         .route("/api/uploads", get(resumable::list))
         .route("/s/{token}/api/session", get(links::show).post(links::unlock))
         .merge(shared_routes("/api"))
         .merge(shared_routes("/s/{token}/api"))
-        .fallback(async || Error::new(StatusCode::NOT_FOUND, "not-found", "there is no such page"))
+        .fallback(async || Error::not_found("there is no such page"))
         .layer(DefaultBodyLimit::max(JSON_MAX))
         .layer(axum::middleware::from_fn(error::for_reader))
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&web), guard::guard));

@@ -35,6 +35,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::response::Response;
 use axum::{Extension, Router};
+use dfs_proto::request;
 use dfs_proto::trace::carry;
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
@@ -42,8 +43,8 @@ use tokio::sync::{OnceCell, Semaphore};
 use crate::accounts::User;
 use crate::gateway::Gateway;
 use crate::server::Peer;
-use crate::tools::Tools;
-use error::{Error, Kind, Result};
+use crate::tools::{self, Tools};
+use error::{Error, Kind, Result, error};
 use failover::Failover;
 use pending::Pending;
 use principals::{AccountIds, Principals};
@@ -75,6 +76,11 @@ struct Call {
 impl Call {
     fn tools(&self) -> &Tools {
         &self.service.gateway.cluster.tools
+    }
+
+    /// Sends a tool request as the account's user.
+    async fn call_as_user<R: request::Request>(&self, request: &R) -> Result<R::Reply, tools::Error> {
+        self.tools().call(Some(&self.user.account), request).await
     }
 }
 
@@ -211,8 +217,7 @@ fn unsupported(call: &Call, op: &str) -> Error {
         _ if op.contains("DELEGATIONTOKEN") => "; a token is valid until its access key is revoked",
         _ => "",
     };
-    Kind::Unsupported
-        .because(format_args!("dfs does not support {} with op={op}{advice}", call.request.method))
+    error!(Unsupported, "dfs does not support {} with op={op}{advice}", call.request.method)
 }
 
 fn reply(body: &Value) -> Response {

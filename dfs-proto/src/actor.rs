@@ -5,6 +5,8 @@
 
 use std::cell::Cell;
 
+use serde::{Deserialize, Serialize};
+
 use crate::header::{Flags, Words};
 use crate::units::Micros;
 
@@ -15,9 +17,7 @@ const READER_SHIFT: u16 = 9;
 const READER_CLASSES: u32 = 127;
 
 /// A hash of a job's name, or 0 for none.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct JobTag(u32);
 
 impl JobTag {
@@ -28,9 +28,7 @@ impl JobTag {
 }
 
 /// The default is a client's own work, or that of a caller who is not known.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Actor {
     pub uid: Option<u32>,
     pub job: JobTag,

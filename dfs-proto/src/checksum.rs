@@ -6,18 +6,19 @@
 #[cfg(target_arch = "x86_64")]
 mod interleaved;
 
-use std::fmt;
-
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::ids::ids;
 use crate::units::BLOCK_SIZE;
 
-/// A CRC-32C (Castagnoli), which processors compute in hardware.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Crc(pub u32);
+ids! {
+    /// A CRC-32C (Castagnoli), which processors compute in hardware.
+    Crc(u32), "{:08x}";
+    /// The XXH3-128 hash of a checksum table. Different digests prove that two replicas differ. Equal ones prove nothing: see
+    /// [`crate::contents`].
+    Digest(u128), "{:032x}";
+}
 
 impl Crc {
     /// Returns the checksum of one block of zeros. A test recomputes it.
@@ -33,18 +34,6 @@ impl Crc {
             crc_fast::Digest::new_with_init_state(crc_fast::CrcAlgorithm::Crc32Iscsi, u64::from(!self.0));
         digest.update(bytes);
         Crc(low_half(digest.finalize()))
-    }
-}
-
-impl fmt::Display for Crc {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}", self.0)
-    }
-}
-
-impl fmt::Debug for Crc {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Crc({:08x})", self.0)
     }
 }
 
@@ -73,24 +62,6 @@ pub fn block_crcs(data: &[u8]) -> impl Iterator<Item = Crc> + '_ {
 /// Extracts a 32-bit CRC from the `u64` that crc-fast returns.
 fn low_half(value: u64) -> u32 {
     u32::try_from(value & u64::from(u32::MAX)).unwrap_or(0)
-}
-
-/// The XXH3-128 hash of a checksum table. Different digests prove that two replicas differ. Equal ones prove nothing: see
-/// [`crate::contents`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Digest(pub u128);
-
-impl fmt::Display for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Debug for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Digest({:032x})", self.0)
-    }
 }
 
 /// Returns whether this is the digest of an empty replica: one without a file, or with only holes.

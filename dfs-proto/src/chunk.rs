@@ -41,7 +41,6 @@ use crate::ids::{
 };
 use crate::meta::request;
 use crate::note::FileNote;
-use crate::request::{Op, Request};
 use crate::status::Status;
 use crate::units::{BLOCK_SIZE, ChunkIndex, MasterMs};
 
@@ -58,14 +57,6 @@ pub struct Member {
 #[must_use]
 pub fn version_word(version: ChunkVersion, config: ConfigNum) -> u64 {
     u64::from(version.0) << 32 | u64::from(config.0)
-}
-
-/// Decodes the output of [`version_word`].
-#[must_use]
-pub fn split_version_word(word: u64) -> (ChunkVersion, ConfigNum) {
-    let low = u32::try_from(word & u64::from(u32::MAX)).unwrap_or(0);
-    let high = u32::try_from(word >> 32).unwrap_or(0);
-    (ChunkVersion(high), ConfigNum(low))
 }
 
 /// A byte range in a chunk.
@@ -124,30 +115,30 @@ pub struct WriteMeta {
     pub note: Option<FileNote>,
 }
 
-/// The operation that a FORWARD performs on a secondary or a learner.
+/// The operation that a FORWARD performs on a secondary or a learner, with its number on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ForwardKind {
     /// A client's write.
-    Write,
+    Write = 1,
     /// Zeroes the ranges under the given size epoch. It has no payload and no checksums.
-    Zero,
+    Zero = 2,
     /// Backfills a learner with the primary's existing data: whole blocks with their stored checksums.
-    Fill,
+    Fill = 3,
     /// Sends a learner the primary's checksum table entries for a range (0 for a hole), without a payload. The learner
     /// punches the same holes. The reply's payload is a [`CompareReply`].
-    Compare,
+    Compare = 4,
     /// Requests a member's data in a range, to repair the primary's blocks. It has no payload and no checksums. The
     /// reply's metadata has one checksum table entry per block, with 1 for a block that is corrupt there too. Its
     /// payload has the blocks that are neither corrupt nor holes.
-    Fetch,
+    Fetch = 5,
     /// Repairs a member's corrupt blocks with the primary's data. The entries and payload are as in the reply to
     /// `Fetch`. It replaces only blocks that are corrupt and were not written after `seq`.
-    Mend,
+    Mend = 6,
     /// A client's write of zeros. It has no payload and no checksums.
-    Punch,
+    Punch = 7,
     /// Sends a learner the primary's entries, as `Compare` does, for ranges that the learner lacks. The learner fetches
     /// the blocks from the members in `create`. The reply's payload is a bitmap of the blocks that it still needs.
-    Pull,
+    Pull = 8,
 }
 
 /// The contents of a message besides its ranges.
@@ -401,17 +392,7 @@ impl ForwardMeta {
             config: self.config.0.into(),
             open_num: self.open_num.0.into(),
             size_epoch: self.size_epoch.0.into(),
-            kind: match self.kind {
-                ForwardKind::Write => 1,
-                ForwardKind::Zero => 2,
-                ForwardKind::Fill => 3,
-                ForwardKind::Compare => 4,
-                ForwardKind::Fetch => 5,
-                ForwardKind::Mend => 6,
-                ForwardKind::Punch => 7,
-                ForwardKind::Pull => 8,
-            }
-            .into(),
+            kind: (self.kind as u32).into(),
             key: self.given.key.0.into(),
             expires: self.given.expires.0.into(),
             write: raw_write(self.op, self.done, &self.ranges, &self.crcs, &self.create, self.note.as_ref()),
@@ -429,22 +410,16 @@ impl ForwardMeta {
     /// If the metadata is malformed or does not match the payload.
     pub fn from_bytes(bytes: &[u8], payload_len: usize) -> Result<ForwardMeta, BadMeta> {
         let (raw, rest) = RawForward::read_from_prefix(bytes).map_err(|_| BadMeta::Length)?;
-        let kind = match raw.kind.get() {
-            1 => ForwardKind::Write,
-            2 => ForwardKind::Zero,
-            3 => ForwardKind::Fill,
-            4 => ForwardKind::Compare,
-            5 => ForwardKind::Fetch,
-            6 => ForwardKind::Mend,
-            7 => ForwardKind::Punch,
-            8 => ForwardKind::Pull,
+        let (kind, carries) = match raw.kind.get() {
+            1 => (ForwardKind::Write, Carries::BytesAndChecksums),
+            2 => (ForwardKind::Zero, Carries::Nothing),
+            3 => (ForwardKind::Fill, Carries::BytesAndChecksums),
+            4 => (ForwardKind::Compare, Carries::Checksums),
+            5 => (ForwardKind::Fetch, Carries::Nothing),
+            6 => (ForwardKind::Mend, Carries::Entries),
+            7 => (ForwardKind::Punch, Carries::Nothing),
+            8 => (ForwardKind::Pull, Carries::Checksums),
             _ => return Err(BadMeta::Kind),
-        };
-        let carries = match kind {
-            ForwardKind::Write | ForwardKind::Fill => Carries::BytesAndChecksums,
-            ForwardKind::Compare | ForwardKind::Pull => Carries::Checksums,
-            ForwardKind::Mend => Carries::Entries,
-            ForwardKind::Zero | ForwardKind::Fetch | ForwardKind::Punch => Carries::Nothing,
         };
         let Lists { ranges, crcs, create, note } = take_lists(&raw.write, rest, payload_len, carries)?;
         Ok(ForwardMeta {

@@ -47,8 +47,6 @@ pub use addr::{BadPeerAddr, PeerAddr};
 pub use calls::{Step, Timeouts};
 pub use endpoint::{BadEndpoint, DialError, Endpoint, port};
 pub use error::{BindError, CallError, ConnError};
-#[doc(hidden)]
-pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
 pub(crate) use hello::too_old;
@@ -70,7 +68,7 @@ use crate::conn::outbox::{Outbox, SendOutcome, Waiter};
 use crate::conn::reader::Reader;
 use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};
-use crate::header::{CallId, Flags, Header, Load, Words};
+use crate::header::{CallId, Flags, Header, Load};
 use crate::ids::BootId;
 use crate::profile::Part;
 use crate::request::{Op, Request};
@@ -234,23 +232,10 @@ impl Conn {
     }
 
     /// Runs the listener's side of the handshake on a newly accepted stream.
-    pub async fn accept(stream: Stream, acceptor: &Acceptor) -> Result<Conn, ConnError> {
-        Conn::accept_tracked(stream, acceptor, None).await
-    }
-
-    async fn accept_tracked(
-        stream: Stream,
-        acceptor: &Acceptor,
-        activity: Option<Arc<Activity>>,
-    ) -> Result<Conn, ConnError> {
+    async fn accept(stream: Stream, acceptor: &Acceptor, activity: Arc<Activity>) -> Result<Conn, ConnError> {
         let (established, peer) = handshake::receive(stream, acceptor).await?;
-        Ok(Conn::start(
-            established,
-            peer,
-            Arc::clone(&acceptor.handler),
-            activity,
-            (&acceptor.welcome.keyring, None),
-        ))
+        let handler = Arc::clone(&acceptor.handler);
+        Ok(Conn::start(established, peer, handler, Some(activity), (&acceptor.welcome.keyring, None)))
     }
 
     fn start(
@@ -265,7 +250,7 @@ impl Conn {
             id,
             peer,
             outbox: Outbox::new(id, established.write, handler.count_sent()),
-            calls: Calls::new(),
+            calls: Calls::default(),
             serving: AtomicUsize::new(0),
             serving_bytes: AtomicUsize::new(0),
             serving_now: Serving::default(),
@@ -296,18 +281,7 @@ impl Conn {
         request: &R,
         deadline: Duration,
     ) -> Result<Reply<R::Reply>, CallError> {
-        self.call_with(request, Words::default(), deadline).await
-    }
-
-    /// Like [`Conn::call`], with header words for the request.
-    pub async fn call_with<R: Request>(
-        &self,
-        request: &R,
-        words: Words,
-        deadline: Duration,
-    ) -> Result<Reply<R::Reply>, CallError> {
-        let out = Outgoing::request(request)?.with_words(words);
-        let frame = self.call_frame(out, deadline).await?;
+        let frame = self.call_frame(Outgoing::request(request)?, deadline).await?;
         let body = frame.decode()?;
         Ok(Reply { header: frame.header, body, payload: frame.payload })
     }
@@ -336,10 +310,7 @@ impl Conn {
         step: Option<Step>,
     ) -> Result<Frame, CallError> {
         if crate::previous::lacks(self.peer(), out.op) {
-            return Err(CallError::Status(
-                crate::status::Status::UnknownOp,
-                "it runs 0.5.0; upgrade it first".to_owned(),
-            ));
+            return Err(CallError::Status(Status::UnknownOp, "it runs 0.5.0; upgrade it first".to_owned()));
         }
         let inner = &self.inner;
         let trace = trace::current();
@@ -514,6 +485,12 @@ impl Inner {
 impl Handler for CallsOnly {
     fn handle(&self, _conn: &Conn, _frame: Frame, reply: Responder) {
         reply.fail(Status::NotSupported, "this peer does not accept requests");
+    }
+}
+
+impl fmt::Debug for dyn Handler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Handler")
     }
 }
 

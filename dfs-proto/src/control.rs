@@ -35,7 +35,6 @@ use crate::ids::{
 use crate::key::IssuedKey;
 use crate::meta::{Done, SuspectReport, request};
 use crate::note::FileNote;
-use crate::request::{Op, Request};
 use crate::security::Revocations;
 use crate::status::Status;
 use crate::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
@@ -116,8 +115,6 @@ impl Inventory {
     }
 }
 
-/// The most replicas in one inventory part.
-pub const INVENTORY_PART: usize = 4096;
 /// Replicas in one part after a continued registration. The resulting events must stay below [`COMMAND_BATCH`], or no
 /// heartbeat would renew the lease.
 pub const PACED_INVENTORY_PART: usize = 128;
@@ -280,7 +277,7 @@ pub struct HeartbeatReply {
     /// server keeps a mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror_list: Option<Vec<String>>,
-    #[serde(default, skip_serializing_if = "DiskOrders::is_empty")]
+    #[serde(default, skip_serializing_if = "crate::meta::is_default")]
     pub disks: DiskOrders,
 }
 
@@ -531,7 +528,6 @@ pub enum CloseAnswer {
         digest: u128,
         seq: Seq,
         /// The number of blocks that are not holes; `None` if the table was not read.
-        #[serde(default)]
         blocks: Option<u32>,
         /// The end of the replica's data, if it was read.
         #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -185,10 +185,7 @@ impl Outgoing {
     /// Like [`Outgoing::error`], for a caller that has the operation but not the request's header.
     #[must_use]
     pub fn failure(op: Op, status: Status, detail: &str) -> Outgoing {
-        let mut end = detail.len().min(DETAIL_MAX);
-        while !detail.is_char_boundary(end) {
-            end -= 1;
-        }
+        let end = detail.floor_char_boundary(DETAIL_MAX);
         // Encoding a string cannot fail. If it did, the status alone would be enough.
         let meta = encode(op, &ErrorBody { detail: detail[..end].to_owned() }).unwrap_or_default();
         Outgoing { flags: Flags::REPLY, status, meta, ..Outgoing::new(op) }

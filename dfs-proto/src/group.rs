@@ -13,7 +13,6 @@ use crate::admin::OrderReport;
 use crate::control::ClusterFacts;
 use crate::ids::{LogIndex, NodeId, PrincipalId, Term};
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// The most voters in a group.
 pub const VOTERS_MAX: usize = 5;

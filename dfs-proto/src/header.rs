@@ -128,7 +128,8 @@ impl Load {
     }
 }
 
-/// A frame's flags. Unknown bits are ignored, so that an older build can talk to a newer one.
+/// A frame's flags. The high byte is operation-specific, and the low one belongs to the connection. Unknown bits are
+/// ignored, so that an older build can talk to a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Flags(pub u16);
 
@@ -141,8 +142,6 @@ impl Flags {
     pub const ONE_WAY: Flags = Flags(1 << 1);
     /// The sender closes the connection after this frame. The status and detail give the reason.
     pub const CLOSING: Flags = Flags(1 << 2);
-    /// The operation-specific bits. The others belong to the connection.
-    pub const OPERATION: Flags = Flags(0xff00);
 
     /// Returns whether all bits of `other` are set.
     #[must_use]

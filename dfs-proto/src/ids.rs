@@ -3,17 +3,16 @@
 //! All are plain numbers on the wire and on disk (little-endian). 128-bit IDs print as 32 hex digits, and chunk and
 //! boot IDs as 16. JSON uses the same strings, because its readers parse numbers as floating point.
 
-use std::fmt;
-
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-macro_rules! id {
-    ($(#[$doc:meta])* $name:ident($repr:ty), $fmt:literal) => {
-        id!(@shown $(#[$doc])* #[derive(Serialize, Deserialize)] #[serde(transparent)] $name($repr), $fmt);
-    };
-    (hex $(#[$doc:meta])* $name:ident($repr:ty), $fmt:literal) => {
-        id!(@shown $(#[$doc])* $name($repr), $fmt);
+/// Defines newtypes of numbers, each with the format in which it prints. After `hex:`, JSON has them in that format too.
+macro_rules! ids {
+    ($($(#[$doc:meta])* $name:ident($repr:ty), $fmt:literal;)+) => {$(
+        ids!(@shown $(#[$doc])* #[derive(serde::Serialize, serde::Deserialize)] #[serde(transparent)] $name($repr), $fmt);
+    )+};
+    (hex: $($(#[$doc:meta])* $name:ident($repr:ty), $fmt:literal;)+) => {$(
+        ids!(@shown $(#[$doc])* $name($repr), $fmt);
 
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -34,127 +33,83 @@ macro_rules! id {
                 <$repr>::from_str_radix(&text, 16).map($name).map_err(D::Error::custom)
             }
         }
-    };
+    )+};
     (@shown $(#[$attr:meta])* $name:ident($repr:ty), $fmt:literal) => {
         $(#[$attr])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         pub struct $name(pub $repr);
 
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 write!(f, $fmt, self.0)
             }
         }
 
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 write!(f, concat!(stringify!($name), "(", $fmt, ")"), self.0)
             }
         }
     };
 }
+pub(crate) use ids;
 
-id!(hex /// Generated once by the master's `init`. Every handshake, disk label and chunk header has it.
-    ClusterId(u128), "{:032x}");
-id!(
+ids! {
+    hex:
+    /// Generated once by the master's `init`. Every handshake, disk label and chunk header has it.
+    ClusterId(u128), "{:032x}";
+    /// A chunk server's permanent identity, generated with its first disk.
+    ServerId(u128), "{:032x}";
+    /// A disk's permanent identity, stored in its label.
+    DiskId(u128), "{:032x}";
+    /// An incarnation: a random number that identifies one start of a process.
+    BootId(u64), "{:016x}";
+    /// The kernel's boot ID, folded to 128 bits. A reboot changes it, but `kill -9` does not.
+    OsBootId(u128), "{:032x}";
+    /// `generation << 48 | counter`, allocated by the master's log and never reused.
+    ChunkId(u64), "{:016x}";
+    /// The holder of a credential in a secure cluster. Random, so that a restored log never reuses one.
+    PrincipalId(u64), "{:016x}";
+    /// Identifies the bytes of a finalized chunk. No other bytes ever have it, in any chunk or cluster.
+    ContentId(u128), "{:032x}";
+}
+
+ids! {
     /// A master in its group, counted from 1. A number is never used again; 0 is invalid.
-    NodeId(u64),
-    "{}"
-);
-id!(
+    NodeId(u64), "{}";
     /// Increases only when an operator forces a new history. It is the high 16 bits of every chunk ID.
-    Generation(u16),
-    "{}"
-);
-id!(hex /// A chunk server's permanent identity, generated with its first disk.
-    ServerId(u128), "{:032x}");
-id!(
+    Generation(u16), "{}";
     /// The short number that the master assigns to a [`ServerId`] at its first registration. Never reused.
-    ServerNum(u16),
-    "s{}"
-);
-id!(hex /// A disk's permanent identity, stored in its label.
-    DiskId(u128), "{:032x}");
-id!(hex /// An incarnation: a random number that identifies one start of a process.
-    BootId(u64), "{:016x}");
-id!(hex /// The kernel's boot ID, folded to 128 bits. A reboot changes it, but `kill -9` does not.
-    OsBootId(u128), "{:032x}");
-id!(hex /// `generation << 48 | counter`, allocated by the master's log and never reused.
-    ChunkId(u64), "{:016x}");
-id!(hex /// The holder of a credential in a secure cluster. Random, so that a restored log never reuses one.
-    PrincipalId(u64), "{:016x}");
-id!(
+    ServerNum(u16), "s{}";
     /// An inode number. 1 is the root. Never reused.
-    Ino(u64),
-    "{}"
-);
-id!(
+    Ino(u64), "{}";
     /// A client's session with the master.
-    SessionId(u64),
-    "{}"
-);
-id!(
+    SessionId(u64), "{}";
     /// Identifies a mutation in its session. The master caches the reply until the client confirms it.
-    RequestId(u64),
-    "{}"
-);
-id!(
+    RequestId(u64), "{}";
     /// Identifies a write per session and chunk, so that it takes effect once, however often it is sent.
-    OpId(u64),
-    "{}"
-);
-id!(
+    OpId(u64), "{}";
     /// An open file or directory of a session, chosen by the client and unique in the session.
-    Handle(u64),
-    "{}"
-);
-id!(
+    Handle(u64), "{}";
     /// A cache grant on an inode, unique at the master since its start.
-    GrantId(u64),
-    "{}"
-);
-id!(
+    GrantId(u64), "{}";
     /// A Raft term.
-    Term(u64),
-    "{}"
-);
-id!(
+    Term(u64), "{}";
     /// An index in the master's log; the first record is 1.
-    LogIndex(u64),
-    "{}"
-);
-id!(
+    LogIndex(u64), "{}";
     /// A chunk's data version. Every unclean change increases it, which fences older writers and readers.
-    ChunkVersion(u32),
-    "v{}"
-);
-id!(
+    ChunkVersion(u32), "v{}";
     /// A chunk's configuration number. Every change of its member set increases it.
-    ConfigNum(u32),
-    "c{}"
-);
-id!(
+    ConfigNum(u32), "c{}";
     /// A chunk's write epoch: it counts the periods in which the chunk is writable.
-    OpenNum(u32),
-    "o{}"
-);
-id!(hex /// Identifies the bytes of a finalized chunk. No other bytes ever have it, in any chunk or cluster.
-    ContentId(u128), "{:032x}");
-id!(
+    OpenNum(u32), "o{}";
     /// An inode's truncation epoch. A size or a write from an older epoch is refused.
-    SizeEpoch(u32),
-    "e{}"
-);
-id!(
+    SizeEpoch(u32), "e{}";
     /// The order in which a chunk's primary applied a write, counted from 1 within one version.
-    Seq(u64),
-    "{}"
-);
-id!(
+    Seq(u64), "{}";
     /// Identifies the key of a capability's MAC; see [`crate::key`]. 0 means no key.
-    KeyId(u32),
-    "{}"
-);
+    KeyId(u32), "{}";
+}
 
 impl Ino {
     /// The root directory.

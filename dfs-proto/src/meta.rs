@@ -52,11 +52,14 @@ pub use xattr_summary::{CAPABILITY, XattrSummary};
 
 use serde::{Deserialize, Serialize};
 
-/// Binds a message to its operation and its reply.
+/// Binds a message to its operation and its reply. The operation has the message's name, unless `as` names another.
 macro_rules! request {
     ($name:ident => $reply:ty) => {
-        impl Request for $name {
-            const OP: Op = Op::$name;
+        $crate::meta::request!($name as $name => $reply);
+    };
+    ($name:ident as $op:ident => $reply:ty) => {
+        impl $crate::request::Request for $name {
+            const OP: $crate::request::Op = $crate::request::Op::$op;
             type Reply = $reply;
         }
 
@@ -73,6 +76,11 @@ macro_rules! request {
     };
 }
 pub(crate) use request;
+
+/// Returns whether a field has its default value, which messages leave out.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// Decodes the directory attributes in the reply to a namespace change. Returns `None` if the payload has none.
 #[must_use]

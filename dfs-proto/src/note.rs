@@ -146,16 +146,10 @@ impl FileNote {
             }
             None => (rest, NotedGoals::default()),
         };
-        let path = (path.len() <= NOTE_PATH_MAX).then(|| serde_bytes::ByteBuf::from(path.to_vec()))?;
         let chunk_size = ChunkSize::try_from(raw.chunk_size.get()).ok()?;
-        Some(FileNote {
-            path,
-            size: raw.size.get(),
-            epoch: SizeEpoch(raw.epoch.get()),
-            chunk_size,
-            goals,
-            fragment: None,
-        })
+        let (size, epoch) = (raw.size.get(), SizeEpoch(raw.epoch.get()));
+        (path.len() <= NOTE_PATH_MAX)
+            .then(|| FileNote { goals, ..FileNote::new(path, size, epoch, chunk_size) })
     }
 }
 

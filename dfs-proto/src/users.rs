@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::actor::Actor;
 use crate::ids::{PrincipalId, SessionId};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 
 /// The most entries in each list of a [`ReportActivity`].
 pub const REPORT_ROWS_MAX: usize = 256;

@@ -1,6 +1,6 @@
 //! Decides as whom a request runs, and what its key allows. `s3s` calls these hooks before an operation.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Extensions, HeaderMap, Method};
@@ -10,14 +10,11 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 
 use super::body::XML_MAX;
-use super::document::Document;
 use super::error::{Error, Result, ensure, error};
 use super::guard::{Query, header};
-use super::public::{self, Visitor};
 use super::request::Progress;
 use super::service::{Call, Service};
-use super::settings::Settings;
-use super::{acl, copy, supported};
+use super::{acl, copy, public, supported};
 use crate::accounts::{Key, KeyScope, User};
 use crate::server::{Basis, Peer};
 
@@ -35,39 +32,6 @@ pub(super) struct Request<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-/// A request that may run.
-#[derive(Clone)]
-pub(super) struct Admission {
-    user: Arc<User>,
-    scope: KeyScope,
-    visitor: Option<Visitor>,
-    bucket: String,
-    settings: Arc<Settings>,
-    peer: Peer,
-}
-
-impl Admission {
-    pub(super) fn into_call(self, service: &Service, headers: HeaderMap) -> Call<'_> {
-        let Admission { user, scope, visitor, bucket, settings, peer } = self;
-        let (query, trailers, region) = (Query::default(), None, None);
-        Call {
-            service,
-            user,
-            scope,
-            visitor,
-            bucket,
-            settings,
-            query,
-            headers,
-            document: Document::default(),
-            trailers,
-            region,
-            peer: Some(peer),
-            deleting: OnceLock::new(),
-        }
-    }
-}
-
 fn unknown_key() -> Error {
     error!(InvalidAccessKeyId, "the access key does not exist; create one with `dfs key create`")
 }
@@ -78,11 +42,11 @@ pub(super) async fn key(service: &Service, id: &str) -> Result<Arc<Key>> {
 
 /// Admits a request. `key_id` names the key of a verified signature, and is `None` for an anonymous request.
 pub(super) async fn admit(
-    service: &Service,
+    service: &Arc<Service>,
     extensions: &Extensions,
     key_id: Option<&str>,
     request: Request<'_>,
-) -> Result<Admission> {
+) -> Result<Call> {
     let Request { operation, bucket, headers, .. } = request;
     let (user, scope, visitor) = if let Some(id) = key_id {
         Via::assume(&format!("key:{id}"));
@@ -90,8 +54,7 @@ pub(super) async fn admit(
         let user = service.gateway.cluster.accounts.owner(&key.owner).await?.ok_or_else(unknown_key)?;
         (restrict(user, &key.scope, request)?, key.scope.clone(), None)
     } else {
-        let (user, visitor) =
-            Box::pin(public::admit(service, operation, (bucket, request.key), request.query)).await?;
+        let (user, visitor) = Box::pin(public::admit(service, request)).await?;
         (user, KeyScope::default(), Some(visitor))
     };
     let peer = extensions.get::<Peer>().expect("the server adds the peer").clone();
@@ -106,22 +69,19 @@ pub(super) async fn admit(
 
     supported::check(request)?;
     for name in ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"] {
-        ensure!(
-            header(headers, name).is_none_or(|owner| owner == user.account.name),
-            AccessDenied,
-            "{name} is not the name of the bucket's account"
-        );
+        let is_expected = header(headers, name).is_none_or(|owner| owner == user.account.name);
+        ensure!(is_expected, AccessDenied, "{name} is not the name of the bucket's account");
     }
-    let admission = Admission { user, scope, visitor, bucket: bucket.to_owned(), settings, peer };
+    let call = Call { scope, visitor, peer: Some(peer), ..Call::new(service, user, bucket, settings) };
     if matches!(operation, "PutObject" | "CopyObject" | "CreateMultipartUpload")
         && acl::of_request(headers)? == Some(true)
     {
-        Box::pin(acl::publish_object(&admission.clone().into_call(service, HeaderMap::new()))).await?;
+        Box::pin(acl::publish_object(&call)).await?;
     }
     if matches!(operation, "CompleteMultipartUpload" | "CopyObject" | "UploadPartCopy") {
         progress.keep_alive.allow();
     }
-    Ok(admission)
+    Ok(call)
 }
 
 /// Enforces the scope of a key, and returns the user with which its request runs.
@@ -129,19 +89,14 @@ fn restrict(user: Arc<User>, scope: &KeyScope, request: Request<'_>) -> Result<A
     ensure!(!scope.read_only || request.method.is_safe(), AccessDenied, "the access key is read-only");
     let Some(only) = &scope.bucket else { return Ok(user) };
     let source = copy::source_name(request.headers)?;
-    ensure!(
-        (request.bucket == only || request.operation == "ListBuckets")
-            && source.is_none_or(|(bucket, _)| bucket == *only),
-        AccessDenied,
-        "the access key is limited to the bucket {only}"
-    );
+    let is_in_scope = (request.bucket == only || request.operation == "ListBuckets")
+        && source.is_none_or(|(bucket, _)| bucket == *only);
+    ensure!(is_in_scope, AccessDenied, "the access key is limited to the bucket {only}");
     // Many clients create their bucket before every upload.
     let is_creation = request.operation == "CreateBucket" && acl::of_request(request.headers)? != Some(true);
+    let is_for_objects = !request.key.is_empty() || request.operation == "DeleteObjects";
     ensure!(
-        request.method.is_safe()
-            || !request.key.is_empty()
-            || request.operation == "DeleteObjects"
-            || is_creation,
+        request.method.is_safe() || is_for_objects || is_creation,
         AccessDenied,
         "the access key is limited to the objects of the bucket {only}, and cannot change the bucket itself"
     );
@@ -162,15 +117,12 @@ impl Access {
             headers,
         };
         let key_id = context.credentials().map(|credentials| credentials.access_key.as_str());
-        let admission = admit(&self.0, &extensions, key_id, request).await?;
+        let call = admit(&self.0, &extensions, key_id, request).await?;
         let length = header(headers, CONTENT_LENGTH).and_then(|length| length.parse().ok());
-        ensure!(
-            matches!(operation, "PutObject" | "UploadPart")
-                || length.is_none_or(|length: u64| length <= XML_MAX as u64),
-            MaxMessageLengthExceeded,
-            "the request body exceeds {XML_MAX} bytes"
-        );
-        extensions.insert(admission);
+        let is_bounded = matches!(operation, "PutObject" | "UploadPart")
+            || length.is_none_or(|length: u64| length <= XML_MAX as u64);
+        ensure!(is_bounded, MaxMessageLengthExceeded, "the request body exceeds {XML_MAX} bytes");
+        extensions.insert(call);
         *context.extensions_mut() = extensions;
         Ok(())
     }

@@ -5,7 +5,7 @@ use ring::hmac;
 use s3s::dto::{self, Permission, Type};
 use serde::{Deserialize, Serialize};
 
-use super::error::{Result, ensure, error};
+use super::error::{Result, bail, ensure, error};
 use super::guard::header;
 use super::object::Object;
 use super::public::Publication;
@@ -28,7 +28,7 @@ impl Key {
     }
 }
 
-pub(super) async fn key(call: &Call<'_>) -> Result<Option<Key>> {
+pub(super) async fn key(call: &Call) -> Result<Option<Key>> {
     Ok(call.service.settings.publication(&call.bucket).await?.and_then(|publication| publication.acl_key))
 }
 
@@ -57,11 +57,11 @@ pub(super) fn of_request(headers: &HeaderMap) -> Result<Option<bool>> {
 }
 
 /// Returns whether the requested ACL is public. Unlike [`of_request`], also accepts equivalent grants in the body, as s3cmd sends.
-fn requested(call: &Call<'_>, has_document: bool) -> Result<bool> {
+fn requested(call: &Call, has_document: bool) -> Result<bool> {
     let grants = match (of_request(&call.headers)?, has_document) {
         (Some(is_public), false) => return Ok(is_public),
         (None, true) => document::of_request::<dto::AccessControlPolicy>(call)?.grants.unwrap_or_default(),
-        _ => return Err(error!(InvalidRequest, "the request needs either x-amz-acl or an ACL in its body")),
+        _ => bail!(InvalidRequest, "the request needs either x-amz-acl or an ACL in its body"),
     };
     let (mut has_owner, mut is_public, mut has_others) = (false, false, false);
     for grant in &grants {
@@ -83,7 +83,7 @@ fn requested(call: &Call<'_>, has_document: bool) -> Result<bool> {
 }
 
 /// Prepares the bucket for an object with the ACL `public-read`, or refuses it.
-pub(super) async fn publish_object(call: &Call<'_>) -> Result<()> {
+pub(super) async fn publish_object(call: &Call) -> Result<()> {
     let allow = |publication: &mut Publication| {
         if !publication.has_object_acls {
             (publication.has_object_acls, publication.acl_key) = (true, Some(Key(secret::random())));
@@ -92,20 +92,15 @@ pub(super) async fn publish_object(call: &Call<'_>) -> Result<()> {
     public::publish(call, |block| block.new_acls, allow).await
 }
 
-pub(super) async fn publish_bucket(call: &Call<'_>) -> Result<()> {
+pub(super) async fn publish_bucket(call: &Call) -> Result<()> {
     public::publish(call, |block| block.new_acls, |publication| publication.has_acl = true).await
 }
 
-fn grants(call: &Call<'_>, is_public: bool) -> Vec<dto::Grant> {
-    let grant = |kind, permission, dto::Owner { display_name, id }, uri| dto::Grant {
-        grantee: Some(dto::Grantee {
-            display_name,
-            email_address: None,
-            id,
-            type_: Type::from_static(kind),
-            uri,
-        }),
-        permission: Some(Permission::from_static(permission)),
+fn grants(call: &Call, is_public: bool) -> Vec<dto::Grant> {
+    let grant = |kind, permission, dto::Owner { display_name, id }, uri| {
+        let grantee =
+            dto::Grantee { display_name, email_address: None, id, type_: Type::from_static(kind), uri };
+        dto::Grant { grantee: Some(grantee), permission: Some(Permission::from_static(permission)) }
     };
     let anyone = is_public
         .then(|| grant(Type::GROUP, Permission::READ, dto::Owner::default(), Some(ALL_USERS.to_owned())));
@@ -113,30 +108,21 @@ fn grants(call: &Call<'_>, is_public: bool) -> Vec<dto::Grant> {
     anyone.into_iter().chain([owner]).collect()
 }
 
-pub(super) async fn get_of_bucket(
-    call: &Call<'_>,
-    _: dto::GetBucketAclInput,
-) -> Result<dto::GetBucketAclOutput> {
+pub(super) async fn get_of_bucket(call: &Call) -> Result<dto::GetBucketAclOutput> {
     let is_public = public::read(call).await?.is_some_and(|publication| publication.has_acl);
-    Ok(dto::GetBucketAclOutput {
-        grants: Some(grants(call, is_public)),
-        owner: Some(buckets::owner(&call.user)),
-    })
+    let (grants, owner) = (Some(grants(call, is_public)), Some(buckets::owner(&call.user)));
+    Ok(dto::GetBucketAclOutput { grants, owner })
 }
 
-pub(super) async fn put_of_bucket(
-    call: &Call<'_>,
-    input: dto::PutBucketAclInput,
-) -> Result<dto::PutBucketAclOutput> {
+pub(super) async fn put_of_bucket(call: &Call, input: dto::PutBucketAclInput) -> Result<()> {
     if requested(call, input.access_control_policy.is_some())? {
-        publish_bucket(call).await?;
+        publish_bucket(call).await
     } else {
-        public::withdraw(call, |publication| publication.has_acl = false).await?;
+        public::withdraw(call, |publication| publication.has_acl = false).await
     }
-    Ok(dto::PutBucketAclOutput::default())
 }
 
-pub(super) async fn get(call: &Call<'_>, input: dto::GetObjectAclInput) -> Result<dto::GetObjectAclOutput> {
+pub(super) async fn get(call: &Call, input: dto::GetObjectAclInput) -> Result<dto::GetObjectAclOutput> {
     let object = Object::open(&call.user, &input.bucket, &input.key).await?;
     let is_public = object.headers.is_public == Some(true)
         && public::read(call)
@@ -146,7 +132,7 @@ pub(super) async fn get(call: &Call<'_>, input: dto::GetObjectAclInput) -> Resul
     Ok(dto::GetObjectAclOutput { grants, owner, request_charged: None })
 }
 
-pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectAclInput) -> Result<dto::PutObjectAclOutput> {
+pub(super) async fn put(call: &Call, input: dto::PutObjectAclInput) -> Result<()> {
     let is_public = requested(call, input.access_control_policy.is_some())?;
     if is_public {
         publish_object(call).await?;
@@ -155,6 +141,5 @@ pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectAclInput) -> Resul
     write::change_headers(call, &input.key, |headers, ino| {
         (headers.is_public, headers.acl_mac) = (Some(is_public), key.map(|key| key.mac(ino)));
     })
-    .await?;
-    Ok(dto::PutObjectAclOutput::default())
+    .await
 }

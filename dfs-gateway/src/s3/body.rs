@@ -16,7 +16,7 @@ use ring::digest::{SHA256, digest};
 
 use super::checksum::{Claims, Hasher};
 use super::document::Document;
-use super::error::{Error, Result, ensure, error};
+use super::error::{Error, Result, bail, ensure, error};
 use super::guard::{Query, header};
 use super::payload::{incomplete, sha256_mismatch};
 use super::region::Translation;
@@ -82,11 +82,9 @@ async fn verified_xml(body: Body, headers: HeaderMap, document: Document) -> Res
     let claims = Claims::of(&headers)?;
     let (mut pieces, mut xml) = (body.into_data_stream(), Vec::new());
     while let Some(piece) = pieces.try_next().await.map_err(incomplete)? {
-        ensure!(
-            xml.len() + piece.len() <= XML_MAX,
-            MaxMessageLengthExceeded,
-            "the body exceeds {XML_MAX} bytes"
-        );
+        if xml.len() + piece.len() > XML_MAX {
+            bail!(MaxMessageLengthExceeded, "the body exceeds {XML_MAX} bytes");
+        }
         xml.extend_from_slice(&piece);
     }
     if let Some(Ok(claimed)) = header(&headers, "x-amz-content-sha256").map(hex::decode)
@@ -150,11 +148,9 @@ impl Chunks {
                 Position::Size | Position::Break => {
                     let end = piece.iter().take(CHUNK_LINE_MAX).position(|byte| *byte == b'\n');
                     let len = end.map_or(piece.len(), |end| end + 1);
-                    ensure!(
-                        self.line.len() + len <= CHUNK_LINE_MAX,
-                        InvalidRequest,
-                        "a chunk header is too long"
-                    );
+                    if self.line.len() + len > CHUNK_LINE_MAX {
+                        bail!(InvalidRequest, "a chunk header is too long");
+                    }
                     self.line.extend_from_slice(&piece.split_to(len));
                     if self.line.ends_with(b"\n") {
                         self.position = self.after_line()?;
@@ -171,10 +167,8 @@ impl Chunks {
 
     fn after_line(&self) -> Result<Position> {
         let malformed = || error!(InvalidRequest, "the aws-chunked encoding of the body is malformed");
-        let line = str::from_utf8(&self.line)
-            .ok()
-            .and_then(|line| line.strip_suffix("\r\n"))
-            .ok_or_else(malformed)?;
+        let line = str::from_utf8(&self.line).ok().and_then(|line| line.strip_suffix("\r\n"));
+        let line = line.ok_or_else(malformed)?;
         if self.position == Position::Break {
             return if line.is_empty() { Ok(Position::Size) } else { Err(malformed()) };
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dfs_client::fs::Metadata;
 use s3s::dto;
 
-use super::error::{Error, Result, ensure, error, if_present, is_missing};
+use super::error::{Error, Result, bail, ensure, error, if_present, is_missing};
 use super::multipart;
 use super::object::timestamp;
 use super::service::Call;
@@ -39,7 +39,7 @@ pub(super) fn owner(user: &User) -> dto::Owner {
     dto::Owner { display_name: Some(user.account.name.clone()), id: Some(user.account.name.clone()) }
 }
 
-pub(super) async fn list(call: &Call<'_>, input: dto::ListBucketsInput) -> Result<dto::ListBucketsOutput> {
+pub(super) async fn list(call: &Call, input: dto::ListBucketsInput) -> Result<dto::ListBucketsOutput> {
     let max = input.max_buckets.map_or(PAGE_MAX, |max| usize::try_from(max).unwrap_or(0));
     ensure!((1..=PAGE_MAX).contains(&max), InvalidArgument, "max-buckets must be 1 to {PAGE_MAX}");
     let (prefix, after) =
@@ -70,25 +70,14 @@ pub(super) async fn list(call: &Call<'_>, input: dto::ListBucketsInput) -> Resul
         creation_date: Some(timestamp(created)),
         ..dto::Bucket::default()
     });
-    let owner = Some(owner(&call.user));
-    Ok(dto::ListBucketsOutput {
-        buckets: Some(buckets.collect()),
-        continuation_token,
-        owner,
-        prefix: input.prefix,
-    })
+    let (buckets, owner) = (Some(buckets.collect()), Some(owner(&call.user)));
+    Ok(dto::ListBucketsOutput { buckets, continuation_token, owner, prefix: input.prefix })
 }
 
-pub(super) async fn create(
-    call: &Call<'_>,
-    input: dto::CreateBucketInput,
-) -> Result<dto::CreateBucketOutput> {
+pub(super) async fn create(call: &Call, input: dto::CreateBucketInput) -> Result<dto::CreateBucketOutput> {
     let given = input.create_bucket_configuration.unwrap_or_default();
-    ensure!(
-        given.bucket.is_none() && given.location.is_none(),
-        NotImplemented,
-        "directory buckets are not supported"
-    );
+    let is_general_purpose = given.bucket.is_none() && given.location.is_none();
+    ensure!(is_general_purpose, NotImplemented, "directory buckets are not supported");
     let (fs, bucket, is_public) =
         (&call.user.fs, &input.bucket, acl::of_request(&call.headers)? == Some(true));
     if is_public {
@@ -100,20 +89,15 @@ pub(super) async fn create(
     };
     if !is_new {
         let dir = if_present(fs.metadata(path(bucket)).await)?.filter(Metadata::is_dir);
-        let dir = dir.ok_or_else(|| {
-            error!(BucketAlreadyExists, "the name {bucket} is taken by something that is not a directory")
-        })?;
-        ensure!(
-            dir.uid() == call.user.account.uid || fs.access(path(bucket), 3).await.is_ok(),
-            BucketAlreadyExists,
-            "the bucket {bucket} exists, and belongs to another user"
-        );
+        let Some(dir) = dir else {
+            bail!(BucketAlreadyExists, "the name {bucket} is taken by something that is not a directory");
+        };
+        let is_usable = dir.uid() == call.user.account.uid || fs.access(path(bucket), 3).await.is_ok();
+        ensure!(is_usable, BucketAlreadyExists, "the bucket {bucket} exists, and belongs to another user");
         // S3 repeats a creation without an error only in its first region.
-        ensure!(
-            region(call).is_none() && given.location_constraint.is_none_or(|name| name.as_str().is_empty()),
-            BucketAlreadyOwnedByYou,
-            "the bucket {bucket} already exists"
-        );
+        let is_first_region =
+            region(call).is_none() && given.location_constraint.is_none_or(|name| name.as_str().is_empty());
+        ensure!(is_first_region, BucketAlreadyOwnedByYou, "the bucket {bucket} already exists");
     }
     fs.sync_dir("/").await?;
     if is_public && let Err(error) = acl::publish_bucket(call).await {
@@ -126,29 +110,23 @@ pub(super) async fn create(
 }
 
 /// Returns the request's region, unless it is S3's default.
-fn region(call: &Call<'_>) -> Option<String> {
+fn region(call: &Call) -> Option<String> {
     call.region.clone().filter(|region| !matches!(region.as_str(), "us-east-1" | "US"))
 }
 
-pub(super) async fn head(call: &Call<'_>, input: dto::HeadBucketInput) -> Result<dto::HeadBucketOutput> {
-    check(&call.user, &input.bucket).await?;
+pub(super) async fn head(call: &Call) -> Result<dto::HeadBucketOutput> {
+    check(&call.user, &call.bucket).await?;
     // A bucket is in every region, so no client is sent elsewhere.
     Ok(dto::HeadBucketOutput { bucket_region: call.region.clone(), ..Default::default() })
 }
 
-pub(super) async fn location(
-    call: &Call<'_>,
-    input: dto::GetBucketLocationInput,
-) -> Result<dto::GetBucketLocationOutput> {
-    check(&call.user, &input.bucket).await?;
+pub(super) async fn location(call: &Call) -> Result<dto::GetBucketLocationOutput> {
+    check(&call.user, &call.bucket).await?;
     Ok(dto::GetBucketLocationOutput { location_constraint: region(call).map(Into::into) })
 }
 
-pub(super) async fn delete(
-    call: &Call<'_>,
-    input: dto::DeleteBucketInput,
-) -> Result<dto::DeleteBucketOutput> {
-    let (fs, bucket, dir) = (call.deleting(), &input.bucket, path(&input.bucket));
+pub(super) async fn delete(call: &Call) -> Result<()> {
+    let (fs, bucket, dir) = (call.deleting(), &call.bucket, path(&call.bucket));
     let ino = check(&call.user, bucket).await?.ino();
     let mut result = fs.remove_dir(&dir).await;
     if result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY)
@@ -157,15 +135,11 @@ pub(super) async fn delete(
         result = fs.remove_dir(&dir).await;
     }
     match result.as_ref().map_err(|error| error.errno()) {
-        Err(libc::ENOTEMPTY) => {
-            return Err(error!(
-                BucketNotEmpty,
-                "the bucket {bucket} has objects, snapshots, or files that S3 does not list"
-            ));
-        }
-        Err(libc::ENOTDIR) => {
-            return Err(error!(InvalidRequest, "{bucket} is a symlink; remove it on a mount"));
-        }
+        Err(libc::ENOTEMPTY) => bail!(
+            BucketNotEmpty,
+            "the bucket {bucket} has objects, snapshots, or files that S3 does not list"
+        ),
+        Err(libc::ENOTDIR) => bail!(InvalidRequest, "{bucket} is a symlink; remove it on a mount"),
         Err(libc::ENOENT) => return Err(missing(bucket)),
         _ => result?,
     }
@@ -173,8 +147,8 @@ pub(super) async fn delete(
     call.service.settings.remove(bucket, ino).await?;
     for (_, id) in multipart::uploads_in(call, bucket).await? {
         if let Some(upload) = multipart::upload_by_id(call, &id).await? {
-            call.service.gateway.staging.remove(&upload).await?;
+            call.staging().remove(&upload).await?;
         }
     }
-    Ok(dto::DeleteBucketOutput::default())
+    Ok(())
 }

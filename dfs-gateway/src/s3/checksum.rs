@@ -9,7 +9,7 @@ use ring::digest;
 use s3s::dto::{ChecksumAlgorithm, ChecksumType};
 use serde::{Deserialize, Serialize};
 
-use super::error::{Result, ensure, error};
+use super::error::{Result, bail, ensure, error};
 use super::guard::header;
 
 /// Records store this type, so the order of its variants is fixed.
@@ -239,23 +239,17 @@ impl Claims {
 
     /// Compares the claims with digests that were computed with [`Claims::algorithm`].
     pub(super) fn verify(self, digests: &Digests, trailers: Option<HeaderMap>) -> Result<()> {
-        ensure!(
-            self.md5.is_none_or(|md5| md5 == digests.md5),
-            BadDigest,
-            "the body does not match Content-MD5"
-        );
+        let has_claimed_md5 = self.md5.is_none_or(|md5| md5 == digests.md5);
+        ensure!(has_claimed_md5, BadDigest, "the body does not match Content-MD5");
         let Some(checksum) = &digests.checksum else { return Ok(()) };
         let name = checksum.algorithm.header();
         let value = match trailers.as_ref().and_then(|trailers| header(trailers, name)) {
             _ if !self.has_trailer => self.value,
             Some(text) => Some(checksum.algorithm.decode(text)?),
-            None => return Err(error!(InvalidRequest, "the announced trailer {name} is missing")),
+            None => bail!(InvalidRequest, "the announced trailer {name} is missing"),
         };
-        ensure!(
-            value.is_none_or(|value| value == checksum.value),
-            BadDigest,
-            "the body does not match {name}"
-        );
+        let has_claimed_value = value.is_none_or(|value| value == checksum.value);
+        ensure!(has_claimed_value, BadDigest, "the body does not match {name}");
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use s3s::dto::{self, CompletedPart, ETag};
 
 use super::checksum::{Algorithm, Checksum, Hasher, with_checksum};
 use super::document;
-use super::error::{Result, ensure, error};
+use super::error::{Result, bail, ensure, error};
 use super::guard::header;
 use super::list::{Encoding, echoed};
 use super::location::Location;
@@ -24,7 +24,7 @@ const PART_SIZE_MIN: u64 = 5 << 20;
 const RUNS_MAX: usize = 256;
 
 pub(super) async fn complete(
-    call: &Call<'_>,
+    call: &Call,
     input: dto::CompleteMultipartUploadInput,
 ) -> Result<dto::CompleteMultipartUploadOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
@@ -33,8 +33,7 @@ pub(super) async fn complete(
     let completion = fingerprint(&input, &listed);
     let mut upload = None;
     let joined = async {
-        let upload =
-            upload.insert(multipart::find_upload(call, &input.bucket, &input.key, &input.upload_id).await?);
+        let upload = upload.insert(multipart::find_upload(call, &input.key, &input.upload_id).await?);
         join(call, &input, &location, upload, &listed, completion).await
     };
     let (etag, content) = match joined.await {
@@ -50,7 +49,7 @@ pub(super) async fn complete(
         },
     };
     if let Some(upload) = upload
-        && let Err(error) = call.service.gateway.staging.remove(&upload).await
+        && let Err(error) = call.staging().remove(&upload).await
     {
         log::warn!("cannot delete the parts of a completed upload; they will expire: {error}");
     }
@@ -76,7 +75,7 @@ fn fingerprint(input: &dto::CompleteMultipartUploadInput, listed: &[CompletedPar
 }
 
 async fn join(
-    call: &Call<'_>,
+    call: &Call,
     input: &dto::CompleteMultipartUploadInput,
     location: &Location<'_>,
     upload: &Upload,
@@ -96,16 +95,15 @@ async fn join(
     verify(call, input, content.checksum.as_ref(), &parts)?;
 
     write::check_early(call, location).await?;
-    let staging = &call.service.gateway.staging;
-    let draft = Draft::on(&staging.joining_fs(&call.user, &upload.dir).await?, call, location).await?;
+    let draft = Draft::on(&call.staging().joining_fs(&call.user, &upload.dir).await?, call, location).await?;
     let sources = parts.iter().map(|(number, part)| Source {
         path: part_path(upload, *number),
         len: part.metadata.len(),
         ino: Some(part.metadata.ino()),
     });
     let sources: Vec<_> = sources.collect();
-    if let Some(position) = staging.join(&draft.file, sources).await? {
-        return Err(error!(InvalidPart, "part {} was replaced during the completion", parts[position].0));
+    if let Some(position) = call.staging().join(&draft.file, sources).await? {
+        bail!(InvalidPart, "part {} was replaced during the completion", parts[position].0);
     }
     if let Some(multipart) = &content.multipart {
         // Without an algorithm of the upload, the parts' checksums only protected their transfer.
@@ -121,11 +119,8 @@ async fn join(
 
 /// Returns the stored parts that the request lists.
 fn select<'a>(listed: &[CompletedPart], stored: &'a BTreeMap<u16, Part>) -> Result<Vec<(u16, &'a Part)>> {
-    ensure!(
-        listed.is_sorted_by(|a, b| a.part_number < b.part_number),
-        InvalidPartOrder,
-        "the parts must be listed in ascending order"
-    );
+    let is_ascending = listed.is_sorted_by(|a, b| a.part_number < b.part_number);
+    ensure!(is_ascending, InvalidPartOrder, "the parts must be listed in ascending order");
     let mut parts = Vec::new();
     for wanted in listed {
         let number = part_number(wanted.part_number.unwrap_or(0))?;
@@ -142,20 +137,17 @@ fn select<'a>(listed: &[CompletedPart], stored: &'a BTreeMap<u16, Part>) -> Resu
         for (algorithm, claim) in Algorithm::ALL.into_iter().zip(claims) {
             let Some(claim) = claim.as_deref().filter(|claim| !claim.is_empty()) else { continue };
             let checksum = part.content.checksum.as_ref().filter(|checksum| checksum.algorithm == algorithm);
-            ensure!(
-                checksum.is_some_and(|sum| sum.matches(claim)),
-                InvalidPart,
-                "part {number} has another checksum"
-            );
+            let is_as_claimed = checksum.is_some_and(|sum| sum.matches(claim));
+            ensure!(is_as_claimed, InvalidPart, "part {number} has another checksum");
         }
         parts.push((number, part));
     }
-    match parts.iter().rev().skip(1).find(|(_, part)| part.metadata.len() < PART_SIZE_MIN) {
-        Some((number, _)) => {
-            Err(error!(EntityTooSmall, "part {number} is not the last, and has under {PART_SIZE_MIN} bytes"))
-        }
-        None => Ok(parts),
+    if let Some((number, _)) =
+        parts.iter().rev().skip(1).find(|(_, part)| part.metadata.len() < PART_SIZE_MIN)
+    {
+        bail!(EntityTooSmall, "part {number} is not the last, and has under {PART_SIZE_MIN} bytes");
     }
+    Ok(parts)
 }
 
 /// Combines the checksums of the parts, if all have one of this algorithm and it allows that.
@@ -195,7 +187,7 @@ fn describe(upload: &Upload, parts: &[(u16, &Part)], completion: [u8; 8]) -> Res
 
 /// Compares the object's checksum with the one in the request.
 fn verify(
-    call: &Call<'_>,
+    call: &Call,
     input: &dto::CompleteMultipartUploadInput,
     checksum: Option<&Checksum>,
     parts: &[(u16, &Part)],

@@ -8,9 +8,9 @@ use dfs_proto::units::IO_MAX;
 use s3s::dto::{self, CopySource};
 
 use super::checksum::{Algorithm, Checksum, Digests, Hasher, with_checksum};
-use super::error::{Error, Result, ensure, error};
+use super::error::{Error, Result, bail, ensure, error};
 use super::guard::header;
-use super::location::Location;
+use super::location::{Location, MARKER_WITH_DATA};
 use super::multipart::{NewPart, find_upload};
 use super::object::{Object, timestamp};
 use super::record::Headers;
@@ -20,41 +20,29 @@ use super::{acl, supported, tagging};
 use crate::conditions::{self, Outcome};
 use crate::{clock, transfer};
 
-pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Result<dto::CopyObjectOutput> {
+pub(super) async fn object(call: &Call, input: dto::CopyObjectInput) -> Result<dto::CopyObjectOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
     let (source, is_same) = open_source(call, &input.key).await?;
     let algorithm = Algorithm::requested(&call.headers);
-    let mut headers = match input.metadata_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
-        "REPLACE" => Headers::of_request(&call.headers)?,
-        "COPY" => {
-            ensure!(
-                !is_same || algorithm.is_some() || input.storage_class.is_some(),
-                InvalidRequest,
-                "copying an object to itself changes nothing; use the metadata directive REPLACE"
-            );
-            source.headers.clone()
-        }
-        other => {
-            return Err(error!(InvalidArgument, "the metadata directive {other:?} is not COPY or REPLACE"));
-        }
+    let mut headers = if replaces("metadata", input.metadata_directive.as_ref().map(|it| it.as_str()))? {
+        Headers::of_request(&call.headers)?
+    } else {
+        ensure!(
+            !is_same || algorithm.is_some() || input.storage_class.is_some(),
+            InvalidRequest,
+            "copying an object to itself changes nothing; use the metadata directive REPLACE"
+        );
+        source.headers.clone()
     };
     // A copy is not public unless the request says so.
     (headers.is_public, headers.acl_mac) = (acl::of_request(&call.headers)?, None);
-    headers.tags = match input.tagging_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
-        "REPLACE" => tagging::of_request(&call.headers)?,
-        "COPY" => source.headers.tags.clone(),
-        other => {
-            return Err(error!(InvalidArgument, "the tagging directive {other:?} is not COPY or REPLACE"));
-        }
-    };
+    let replaces_tags = replaces("tagging", input.tagging_directive.as_ref().map(|it| it.as_str()))?;
+    headers.tags =
+        if replaces_tags { tagging::of_request(&call.headers)? } else { source.headers.tags.clone() };
     let (len, mut content) = (source.len(), source.content.clone());
     call.check_size(len)?;
     let (etag, modified) = if location.is_marker() {
-        ensure!(
-            len == 0,
-            InvalidArgument,
-            "a key that ends with a slash is a directory, and cannot have data"
-        );
+        ensure!(len == 0, InvalidArgument, "{MARKER_WITH_DATA}");
         (write::put_marker(call, &location, headers).await?, clock::now())
     } else {
         write::check_early(call, &location).await?;
@@ -79,25 +67,25 @@ pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Resu
     Ok(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
 }
 
-pub(super) async fn part(
-    call: &Call<'_>,
-    input: dto::UploadPartCopyInput,
-) -> Result<dto::UploadPartCopyOutput> {
-    let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
+/// Returns whether a directive takes the metadata or the tags from the request instead of the source.
+fn replaces(kind: &str, directive: Option<&str>) -> Result<bool> {
+    match directive {
+        None | Some("COPY") => Ok(false),
+        Some("REPLACE") => Ok(true),
+        Some(other) => bail!(InvalidArgument, "the {kind} directive {other:?} is not COPY or REPLACE"),
+    }
+}
+
+pub(super) async fn part(call: &Call, input: dto::UploadPartCopyInput) -> Result<dto::UploadPartCopyOutput> {
+    let upload = find_upload(call, &input.key, &input.upload_id).await?;
     let (source, _) = open_source(call, &input.key).await?;
     let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
         None => 0..source.len(),
         Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < source.len() => first..last + 1,
         Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
-            return Err(error!(
-                InvalidRange,
-                "the range is outside the source, which has {} bytes",
-                source.len()
-            ));
+            bail!(InvalidRange, "the range is outside the source, which has {} bytes", source.len())
         }
-        Some(_) => {
-            return Err(error!(InvalidArgument, "the source range must have the form bytes=FIRST-LAST"));
-        }
+        Some(_) => bail!(InvalidArgument, "the source range must have the form bytes=FIRST-LAST"),
     };
     let part = NewPart::new(call, &upload, input.part_number, range.end - range.start).await?;
     let hashed = hash(&source, range.clone(), upload.info.algorithm);
@@ -120,24 +108,22 @@ pub(super) fn source_name(headers: &HeaderMap) -> Result<Option<(String, String)
     let source =
         source.map_err(|_| error!(InvalidArgument, "x-amz-copy-source must be BUCKET/KEY, URL-encoded"))?;
     let CopySource::Bucket { bucket, key, version_id } = source else {
-        return Err(error!(NotImplemented, "access points and outposts are not supported"));
+        bail!(NotImplemented, "access points and outposts are not supported");
     };
     supported::check_version(version_id.as_deref())?;
     Ok(Some((bucket.into(), key.into())))
 }
 
 /// Opens the source, and returns whether it is the target.
-async fn open_source(call: &Call<'_>, target: &str) -> Result<(Object, bool)> {
+async fn open_source(call: &Call, target: &str) -> Result<(Object, bool)> {
     let (bucket, key) =
         source_name(&call.headers)?.ok_or_else(|| error!(InvalidArgument, "the copy has no source"))?;
     let source = Object::open(&call.user, &bucket, &key).await?;
     let outcome =
         conditions::evaluate(&call.headers, "x-amz-copy-source-", source.etag().value(), source.modified());
-    ensure!(
-        outcome == Outcome::Passed,
-        PreconditionFailed,
-        "the source does not meet the request's conditions"
-    );
+    if outcome != Outcome::Passed {
+        bail!(PreconditionFailed, "the source does not meet the request's conditions");
+    }
     Ok((source, bucket == call.bucket && key == target))
 }
 

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use s3s::dto::{self, CORSRule};
 
 use super::document;
-use super::error::{Error, Result, ensure, error};
+use super::error::{Error, Result, bail, ensure, error};
 use super::guard::header;
 use super::service::Call;
 use super::settings::{self, Settings, Store, Xml};
@@ -19,55 +19,42 @@ use super::settings::{self, Settings, Store, Xml};
 const RULES_MAX: usize = 100;
 const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
-pub(super) async fn get(call: &Call<'_>, _: dto::GetBucketCorsInput) -> Result<dto::GetBucketCorsOutput> {
+pub(super) async fn get(call: &Call) -> Result<dto::GetBucketCorsOutput> {
     match &settings::read(call).await?.cors {
         Some(Xml(cors)) => Ok(dto::GetBucketCorsOutput { cors_rules: Some(cors.cors_rules.clone()) }),
         None => Err(error!(NoSuchCORSConfiguration, "the bucket {} has no CORS rules", call.bucket)),
     }
 }
 
-pub(super) async fn put(call: &Call<'_>, _: dto::PutBucketCorsInput) -> Result<dto::PutBucketCorsOutput> {
+pub(super) async fn put(call: &Call) -> Result<()> {
     let configuration: dto::CORSConfiguration = document::of_request(call)?;
     let rules = &configuration.cors_rules;
     ensure!(rules.len() <= RULES_MAX, InvalidRequest, "a bucket can have at most {RULES_MAX} CORS rules");
     rules.iter().try_for_each(check)?;
     let cors = Xml::new(configuration)?;
-    settings::change(call, |settings| settings.cors = Some(cors.clone())).await?;
-    Ok(dto::PutBucketCorsOutput::default())
+    settings::change(call, |settings| settings.cors = Some(cors.clone())).await
 }
 
-pub(super) async fn delete(
-    call: &Call<'_>,
-    _: dto::DeleteBucketCorsInput,
-) -> Result<dto::DeleteBucketCorsOutput> {
-    settings::change(call, |settings| settings.cors = None).await?;
-    Ok(dto::DeleteBucketCorsOutput::default())
+pub(super) async fn delete(call: &Call) -> Result<()> {
+    settings::change(call, |settings| settings.cors = None).await
 }
 
 fn check(rule: &CORSRule) -> Result<()> {
     for method in &rule.allowed_methods {
-        ensure!(
-            METHODS.contains(&method.as_str()),
-            InvalidRequest,
-            "the method {method:?} is not one of {}",
-            METHODS.join(", ")
-        );
+        if !METHODS.contains(&method.as_str()) {
+            bail!(InvalidRequest, "the method {method:?} is not one of {}", METHODS.join(", "));
+        }
     }
     for pattern in rule.allowed_origins.iter().chain(rule.allowed_headers.iter().flatten()) {
         ensure!(pattern.matches('*').count() <= 1, InvalidRequest, "{pattern:?} has more than one wildcard");
     }
     for name in rule.expose_headers.iter().flatten() {
-        ensure!(
-            name.parse::<axum::http::HeaderName>().is_ok(),
-            InvalidRequest,
-            "{name:?} is not the name of a header"
-        );
+        let is_header = name.parse::<axum::http::HeaderName>().is_ok();
+        ensure!(is_header, InvalidRequest, "{name:?} is not the name of a header");
     }
-    ensure!(
-        rule.max_age_seconds.is_none_or(|seconds| seconds >= 0),
-        InvalidRequest,
-        "MaxAgeSeconds must not be negative"
-    );
+    if rule.max_age_seconds.is_some_and(|seconds| seconds < 0) {
+        bail!(InvalidRequest, "MaxAgeSeconds must not be negative");
+    }
     Ok(())
 }
 
@@ -106,24 +93,20 @@ impl CrossOrigin {
     pub(super) fn allowed_by(&self, settings: &Settings) -> Option<HeaderMap> {
         let any = |patterns: &[String], text: &str| patterns.iter().any(|pattern| matches(pattern, text));
         let rule = settings.cors.as_ref()?.0.cors_rules.iter().find(|rule| {
+            let allowed_headers = rule.allowed_headers.as_deref().unwrap_or_default();
             any(&rule.allowed_origins, &self.origin)
                 && rule.allowed_methods.contains(&self.method)
-                && self
-                    .headers
-                    .iter()
-                    .all(|name| any(rule.allowed_headers.as_deref().unwrap_or_default(), name))
+                && self.headers.iter().all(|name| any(allowed_headers, name))
         })?;
         let is_open = rule.allowed_origins.iter().any(|pattern| pattern == "*");
+        let max_age = rule.max_age_seconds.map(|seconds| seconds.to_string());
         let values = [
             (ACCESS_CONTROL_ALLOW_ORIGIN, if is_open { "*" } else { &self.origin }.to_owned()),
             (ACCESS_CONTROL_ALLOW_CREDENTIALS, if is_open { "" } else { "true" }.to_owned()),
             (ACCESS_CONTROL_ALLOW_METHODS, rule.allowed_methods.join(", ")),
             (ACCESS_CONTROL_ALLOW_HEADERS, self.headers.join(", ")),
             (ACCESS_CONTROL_EXPOSE_HEADERS, rule.expose_headers.as_deref().unwrap_or_default().join(", ")),
-            (
-                ACCESS_CONTROL_MAX_AGE,
-                rule.max_age_seconds.map(|seconds| seconds.to_string()).unwrap_or_default(),
-            ),
+            (ACCESS_CONTROL_MAX_AGE, max_age.unwrap_or_default()),
         ];
         let values = values.into_iter().filter(|(_, value)| !value.is_empty());
         Some(values.filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))).collect())

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::{FutureExt, StreamExt, stream};
 use s3s::{S3ErrorCode, dto};
 
-use super::error::{Error, Result, ensure, if_present};
+use super::error::{Error, Result, bail, ensure, if_present};
 use super::guard::header;
 use super::list::echoed;
 use super::location::Location;
@@ -26,28 +26,20 @@ struct Expected<'a> {
     modified: Option<&'a dto::Timestamp>,
 }
 
-pub(super) async fn one(call: &Call<'_>, input: dto::DeleteObjectInput) -> Result<dto::DeleteObjectOutput> {
+pub(super) async fn one(call: &Call, input: dto::DeleteObjectInput) -> Result<()> {
     let (etags, modified) = (header(&call.headers, "if-match"), input.if_match_last_modified_time.as_ref());
-    if let Some(location) =
-        remove(call, &input.key, Expected { etags, size: input.if_match_size, modified }).await?
-    {
+    let expected = Expected { etags, size: input.if_match_size, modified };
+    if let Some(location) = remove(call, &input.key, expected).await? {
         dirs::prune(call, &location).await;
     }
-    buckets::sync(&call.user, &input.bucket).await?;
-    Ok(dto::DeleteObjectOutput::default())
+    buckets::sync(&call.user, &input.bucket).await
 }
 
-pub(super) async fn many(
-    call: &Call<'_>,
-    input: dto::DeleteObjectsInput,
-) -> Result<dto::DeleteObjectsOutput> {
-    let bucket = input.bucket.as_str();
+pub(super) async fn many(call: &Call) -> Result<dto::DeleteObjectsOutput> {
     let dto::Delete { objects, quiet } = document::of_request::<dto::Delete>(call)?;
-    ensure!(
-        (1..=KEYS_MAX).contains(&objects.len()),
-        MalformedXML,
-        "a request must name 1 to {KEYS_MAX} keys"
-    );
+    if !(1..=KEYS_MAX).contains(&objects.len()) {
+        bail!(MalformedXML, "a request must name 1 to {KEYS_MAX} keys");
+    }
     let removals: Vec<_> = objects.iter().map(|object| remove_listed(call, object).boxed()).collect();
     let results: Vec<_> = stream::iter(removals).buffered(CONCURRENCY).collect().await;
     // Prune each emptied directory once, through any one of its deleted keys.
@@ -56,7 +48,7 @@ pub(super) async fn many(
     let prunings: Vec<_> =
         removed.into_values().map(|location| dirs::prune(call, location).boxed()).collect();
     stream::iter(prunings).buffer_unordered(CONCURRENCY).collect::<()>().await;
-    buckets::sync(&call.user, bucket).await?;
+    buckets::sync(&call.user, &call.bucket).await?;
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
     for (object, result) in objects.iter().zip(results) {
         let (key, version_id) = (Some(echoed(&object.key)), object.version_id.clone());
@@ -74,7 +66,7 @@ pub(super) async fn many(
 }
 
 async fn remove_listed<'a>(
-    call: &'a Call<'_>,
+    call: &'a Call,
     object: &'a dto::ObjectIdentifier,
 ) -> Result<Option<Location<'a>>> {
     supported::check_version(object.version_id.as_deref().filter(|version| !version.is_empty()))?;
@@ -83,11 +75,7 @@ async fn remove_listed<'a>(
 }
 
 /// Deletes a key, and returns its location if it existed. The caller prunes its directories and makes that durable.
-async fn remove<'a>(
-    call: &'a Call<'_>,
-    key: &'a str,
-    expected: Expected<'_>,
-) -> Result<Option<Location<'a>>> {
+async fn remove<'a>(call: &'a Call, key: &'a str, expected: Expected<'_>) -> Result<Option<Location<'a>>> {
     let Ok(location) = Location::new(&call.bucket, key) else { return Ok(None) };
     match remove_at(call, &location, expected).await {
         Err(error)
@@ -99,7 +87,7 @@ async fn remove<'a>(
     }
 }
 
-async fn remove_at(call: &Call<'_>, location: &Location<'_>, expected: Expected<'_>) -> Result<bool> {
+async fn remove_at(call: &Call, location: &Location<'_>, expected: Expected<'_>) -> Result<bool> {
     let (fs, path) = (&call.user.fs, location.path());
     if expected != Expected::default() {
         let Some(object) = find_expected(call, location, expected).await? else { return Ok(false) };
@@ -126,27 +114,20 @@ async fn remove_at(call: &Call<'_>, location: &Location<'_>, expected: Expected<
 
 /// Opens an object, or fails if it exists and is not the expected one.
 async fn find_expected(
-    call: &Call<'_>,
+    call: &Call,
     location: &Location<'_>,
     expected: Expected<'_>,
 ) -> Result<Option<Object>> {
     let Some(object) = Object::find(&call.user, location).await? else { return Ok(None) };
-    ensure!(
-        expected.etags.is_none_or(|etags| conditions::matches(etags, object.etag().value()))
-            && expected.size.is_none_or(|size| size == signed(object.len()))
-            && expected.modified.is_none_or(|modified| *modified == timestamp(object.modified())),
-        PreconditionFailed,
-        "the object does not meet the request's conditions"
-    );
+    let is_expected = expected.etags.is_none_or(|etags| conditions::matches(etags, object.etag().value()))
+        && expected.size.is_none_or(|size| size == signed(object.len()))
+        && expected.modified.is_none_or(|modified| *modified == timestamp(object.modified()));
+    ensure!(is_expected, PreconditionFailed, "the object does not meet the request's conditions");
     Ok(Some(object))
 }
 
 /// Deletes an object unless it has changed since it was opened, and returns whether it did.
-pub(super) async fn remove_unchanged(
-    call: &Call<'_>,
-    location: &Location<'_>,
-    object: Object,
-) -> Result<bool> {
+pub(super) async fn remove_unchanged(call: &Call, location: &Location<'_>, object: Object) -> Result<bool> {
     if location.is_marker() {
         // A marker has no contents that could change.
         return dirs::remove_marker(call, location).await.map(|()| true);

@@ -41,7 +41,7 @@ impl Default for Locks {
     }
 }
 
-pub(super) async fn lock<'a>(call: &Call<'a>, dir: &Path) -> MutexGuard<'a, ()> {
+pub(super) async fn lock<'a>(call: &'a Call, dir: &Path) -> MutexGuard<'a, ()> {
     let locks = &call.service.locks;
     let path = Path::new(&call.user.account.root).join(dir.strip_prefix("/").unwrap_or(dir));
     let stripe = usize::try_from(locks.hasher.hash_one(path) % LOCKS as u64).unwrap_or_default();
@@ -49,12 +49,12 @@ pub(super) async fn lock<'a>(call: &Call<'a>, dir: &Path) -> MutexGuard<'a, ()> 
 }
 
 /// Returns the user's handle for destructive steps. On it, a symlink that leads out of the bucket gives `EACCES`.
-pub(super) fn confined(call: &Call<'_>) -> Filesystem {
+pub(super) fn confined(call: &Call) -> Filesystem {
     call.deleting().beneath(1)
 }
 
 /// Returns whether a symlink leads a key out of its bucket.
-pub(super) async fn leads_out(call: &Call<'_>, location: &Location<'_>) -> bool {
+pub(super) async fn leads_out(call: &Call, location: &Location<'_>) -> bool {
     let is_denied = |found: fs::Result<Metadata>| found.is_err_and(|error| error.errno() == libc::EACCES);
     is_denied(confined(call).metadata(location.path()).await)
         && !is_denied(call.user.fs.metadata(location.path()).await)
@@ -69,7 +69,7 @@ pub(super) fn outside(location: &Location<'_>) -> Error {
 }
 
 /// Creates the missing directories above a key. One may be pruned at any time, so the caller must be ready to retry.
-pub(super) async fn create_parents(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
+pub(super) async fn create_parents(call: &Call, location: &Location<'_>) -> Result<()> {
     buckets::check(&call.user, location.bucket).await?;
     let fs = call.user.fs.walking();
     for dir in location.parents() {
@@ -88,7 +88,7 @@ pub(super) async fn create_parents(call: &Call<'_>, location: &Location<'_>) -> 
 }
 
 /// Explains why a key's directory was still missing after [`ATTEMPTS_MAX`] attempts.
-pub(super) async fn still_missing(call: &Call<'_>, location: &Location<'_>) -> Error {
+pub(super) async fn still_missing(call: &Call, location: &Location<'_>) -> Error {
     let fs = call.user.fs.walking();
     for path in location.parents().into_iter().chain([location.path()]) {
         let is_symlink = fs.symlink_metadata(path).await.is_ok_and(|found| found.is_symlink());
@@ -101,7 +101,7 @@ pub(super) async fn still_missing(call: &Call<'_>, location: &Location<'_>) -> E
 }
 
 /// Creates a directory marker durably, or replaces its headers.
-pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers: Headers) -> Result<()> {
+pub(super) async fn put_marker(call: &Call, location: &Location<'_>, headers: Headers) -> Result<()> {
     let (fs, dir, record) = (&call.user.fs, location.path(), Record::Marker(headers).encode());
     for _ in 0..ATTEMPTS_MAX {
         let created = async {
@@ -124,7 +124,7 @@ pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers
 
 /// Removes a marker. A directory that still has keys stays, without being a key. A symlink to a directory without keys is
 /// removed in its place.
-pub(super) async fn remove_marker(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
+pub(super) async fn remove_marker(call: &Call, location: &Location<'_>) -> Result<()> {
     let (fs, dir) = (&confined(call), location.path());
     let _lock = lock(call, dir).await;
     let is_occupied =
@@ -171,7 +171,7 @@ async fn link_to_dir(fs: &Filesystem, path: &Path) -> fs::Result<Option<Metadata
 
 /// Removes the directories above a deleted key that it leaves empty. A failure only leaves an empty directory, so it is
 /// ignored.
-pub(super) async fn prune(call: &Call<'_>, location: &Location<'_>) {
+pub(super) async fn prune(call: &Call, location: &Location<'_>) {
     let call = &call.walking();
     for dir in location.parents().into_iter().rev() {
         let pruned = match call.user.fs.xattr(dir, XATTR).await {
@@ -191,15 +191,14 @@ pub(super) async fn prune(call: &Call<'_>, location: &Location<'_>) {
 }
 
 /// Returns whether a listing has a key below `prefix`, other than `prefix` itself.
-async fn has_keys(call: &Call<'_>, prefix: &str) -> Result<bool> {
-    let selection =
-        Selection { bucket: &call.bucket, prefix, delimiter: "", after: prefix.to_owned(), max: 1 };
+async fn has_keys(call: &Call, prefix: &str) -> Result<bool> {
+    let selection = Selection { prefix, delimiter: "", after: prefix.to_owned(), max: 1 };
     let page = walk::page(call, selection).await?;
     Ok(!page.objects.is_empty() || page.next.is_some())
 }
 
 /// Removes a directory from a mount once it has no keys, or else keeps it from being listed as a key itself.
-async fn remove_if_emptied(call: &Call<'_>, dir: &Path) -> Result<bool> {
+async fn remove_if_emptied(call: &Call, dir: &Path) -> Result<bool> {
     let key = dir.strip_prefix(buckets::path(&call.bucket)).unwrap_or(dir).join("");
     if has_keys(call, &key.to_string_lossy()).await? {
         return Ok(false);
@@ -220,7 +219,7 @@ async fn remove_if_emptied(call: &Call<'_>, dir: &Path) -> Result<bool> {
 }
 
 /// Returns whether creating a directory again would restore its owner, its protection and its settings.
-async fn is_ordinary(call: &Call<'_>, dir: &Path) -> Result<bool> {
+async fn is_ordinary(call: &Call, dir: &Path) -> Result<bool> {
     let (fs, account, above) = (&call.user.fs, &call.user.account, dir.parent().unwrap_or(dir));
     let (own, parent) = (fs.symlink_metadata(dir).await?, fs.metadata(above).await?);
     let access = |dir: &Metadata| (dir.uid(), dir.gid(), dir.mode());
@@ -236,15 +235,13 @@ async fn is_ordinary(call: &Call<'_>, dir: &Path) -> Result<bool> {
     let (tools, dir, parent) = (&call.service.gateway.cluster.tools, Ino(own.ino()), Ino(parent.ino()));
     let compared = async {
         let quotas = tools.call(None, &ListQuotas::Of(Subject::Directory(dir))).await?.quotas;
-        let goals = (
-            tools.call(None, &ShowGoal { ino: dir }).await?,
-            tools.call(None, &ShowGoal { ino: parent }).await?,
-        );
+        let goal = tools.call(None, &ShowGoal { ino: dir }).await?;
+        let inherited = tools.call(None, &ShowGoal { ino: parent }).await?;
         let trash = tools.call(None, &ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?;
         let snapshots = tools.call(None, &ListSnapshots { dir, recursive: false, from: 0 }).await?;
         Ok::<_, tools::Error>(
             quotas.first().is_none_or(|quota| quota.limit == Limit::default())
-                && (goals.0.own, &goals.0.settings) == (goals.1.own, &goals.1.settings)
+                && (goal.own, &goal.settings) == (inherited.own, &inherited.settings)
                 && trash.is_inherited
                 && snapshots.schedule == Schedule::default(),
         )
@@ -252,18 +249,18 @@ async fn is_ordinary(call: &Call<'_>, dir: &Path) -> Result<bool> {
     Ok(compared.await.unwrap_or(false))
 }
 
-async fn remove_if_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
+async fn remove_if_implicit(call: &Call, dir: &Path) -> fs::Result<bool> {
     let _lock = lock(call, dir).await;
     Ok(is_implicit(call, dir).await? && call.deleting().remove_dir(dir).await.map(|()| true)?)
 }
 
-async fn is_implicit(call: &Call<'_>, dir: &Path) -> fs::Result<bool> {
+async fn is_implicit(call: &Call, dir: &Path) -> fs::Result<bool> {
     Ok(call.user.fs.xattr(dir, XATTR).await? == Some(Record::Implicit.encode()))
 }
 
 /// Returns the entries below `top`, each after its directory, unless one is not a leftover or there are too many.
 async fn leftovers(
-    call: &Call<'_>,
+    call: &Call,
     top: &Path,
     is_leftover: fn(&DirEntry) -> bool,
 ) -> fs::Result<Option<Vec<DirEntry>>> {
@@ -282,7 +279,7 @@ async fn leftovers(
 }
 
 /// Empties the request's bucket if it lists no keys and holds only directories and symlinks. Returns whether it did.
-pub(super) async fn empty_bucket(call: &Call<'_>, ino: u64) -> Result<bool> {
+pub(super) async fn empty_bucket(call: &Call, ino: u64) -> Result<bool> {
     let call = &call.walking();
     let is_leftover = |entry: &DirEntry| entry.file_type().is_dir() || entry.file_type().is_symlink();
     let found = leftovers(call, Path::new(&buckets::path(&call.bucket)), is_leftover).await?;
@@ -305,7 +302,7 @@ pub(super) async fn empty_bucket(call: &Call<'_>, ino: u64) -> Result<bool> {
 
 /// Empties `top` if it holds only implicit directories without keys, and returns whether it did.
 /// They remain when their files are deleted on a mount, or when a gateway is killed.
-async fn remove_leftovers(call: &Call<'_>, top: &Path) -> fs::Result<bool> {
+async fn remove_leftovers(call: &Call, top: &Path) -> fs::Result<bool> {
     let is_leftover =
         |entry: &DirEntry| entry.file_type().is_dir() && entry.xattr() == Some(&Record::Implicit.encode());
     let Some(found) = leftovers(call, top, is_leftover).await? else { return Ok(false) };
@@ -318,7 +315,7 @@ async fn remove_leftovers(call: &Call<'_>, top: &Path) -> fs::Result<bool> {
 }
 
 /// Removes an implicit directory without keys, so that a file can take its name. Returns whether it did.
-pub(super) async fn make_room(call: &Call<'_>, dir: &Path) -> bool {
+pub(super) async fn make_room(call: &Call, dir: &Path) -> bool {
     let call = &call.walking();
     let removed = async {
         let is_dir = call.user.fs.symlink_metadata(dir).await?.is_dir();

@@ -68,7 +68,7 @@ const NUMBERS: &[&str] = &[
 pub(super) struct Document(pub(super) Arc<OnceLock<Bytes>>);
 
 /// Parses the body of a request that has one.
-pub(super) fn of_request<T: for<'xml> Deserialize<'xml>>(call: &Call<'_>) -> Result<T> {
+pub(super) fn of_request<T: for<'xml> Deserialize<'xml>>(call: &Call) -> Result<T> {
     match call.document.0.get() {
         Some(document) => parse(document),
         None => Err(error!(InvalidRequest, "an XML document cannot be aws-chunked; send it as a plain body")),

@@ -21,17 +21,24 @@ macro_rules! error {
     };
 }
 
+/// Returns from the function with such an [`Error`].
+macro_rules! bail {
+    ($($error:tt)+) => {
+        return Err($crate::s3::error::error!($($error)+))
+    };
+}
+
 /// Returns an [`Error`] unless the condition holds.
 macro_rules! ensure {
     ($condition:expr, $($error:tt)+) => {
         let holds: bool = $condition;
         if !holds {
-            return Err($crate::s3::error::error!($($error)+));
+            $crate::s3::error::bail!($($error)+);
         }
     };
 }
 
-pub(super) use {ensure, error};
+pub(super) use {bail, ensure, error};
 
 impl Error {
     pub(super) fn new(code: S3ErrorCode, message: String) -> Error {
@@ -131,10 +138,8 @@ impl From<state::Error> for Error {
     fn from(error: state::Error) -> Error {
         match error {
             state::Error::Cluster(error) if matches!(error.errno(), libc::ENOSPC | libc::EDQUOT) => {
-                Error::from_errno(
-                    error.errno(),
-                    "there is no space for unfinished uploads or settings".to_owned(),
-                )
+                let message = "there is no space for unfinished uploads or settings";
+                Error::from_errno(error.errno(), message.to_owned())
             }
             // The message can name an access key, and the request may be unauthenticated.
             error => {
@@ -204,11 +209,8 @@ pub(super) fn complete(document: &mut s3s::Body, status: StatusCode, id: &str) {
     let message = explanation.map(|(_, message)| format!("<Message>{message}</Message>")).unwrap_or_default();
     let level =
         if status == StatusCode::INTERNAL_SERVER_ERROR { log::Level::Warn } else { log::Level::Debug };
-    log::log!(
-        level,
-        "S3 request {id} failed: {}",
-        head.split_once("<Error>").map_or(head, |(_, error)| error)
-    );
+    let details = head.split_once("<Error>").map_or(head, |(_, error)| error);
+    log::log!(level, "S3 request {id} failed: {details}");
     *document = format!("{head}{message}<RequestId>{id}</RequestId></Error>").into();
 }
 

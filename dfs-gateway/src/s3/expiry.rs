@@ -13,9 +13,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::{Error, Result, if_present};
-use super::lifecycle::{self, Candidate};
+use super::lifecycle::Candidate;
 use super::location::{KEY_MAX, Location};
-use super::object::{Object, size};
+use super::object::Object;
 use super::record::{Record, XATTR};
 use super::service::{Call, Service};
 use super::settings::{Lifecycle, Settings};
@@ -67,7 +67,7 @@ pub(super) async fn run(service: Arc<Service>) {
     }
 }
 
-async fn pass(service: &Service, buckets: &BTreeSet<String>) {
+async fn pass(service: &Arc<Service>, buckets: &BTreeSet<String>) {
     let mut has_rules = false;
     for bucket in buckets {
         let mut inodes = Vec::new();
@@ -83,14 +83,12 @@ async fn pass(service: &Service, buckets: &BTreeSet<String>) {
 
 fn report(bucket: &str, result: Result<()>) {
     if let Err(error) = result {
-        log::warn!(
-            "cannot apply the lifecycle rules of the bucket {bucket}; the next pass retries: {}",
-            error.message()
-        );
+        let cause = error.message();
+        log::warn!("cannot apply the lifecycle rules of the bucket {bucket}; the next pass retries: {cause}");
     }
 }
 
-async fn visit(service: &Service, bucket: &str, ino: u64, has_rules: &mut bool) -> Result<()> {
+async fn visit(service: &Arc<Service>, bucket: &str, ino: u64, has_rules: &mut bool) -> Result<()> {
     let cluster = &service.gateway.cluster;
     if if_present(cluster.files.path_of(ino).await)?.is_none() {
         return service.settings.remove(bucket, ino).await;
@@ -106,7 +104,7 @@ async fn visit(service: &Service, bucket: &str, ino: u64, has_rules: &mut bool) 
     };
     // The walk skips symlinks. A directory that becomes one during the pass cannot lead out of its parent.
     let user = Arc::new(User { account: owner.account.clone(), fs: owner.fs.beneath(usize::MAX) });
-    let mut sweep = Sweep { call: Call::internal(service, user, bucket), ino, refused: None };
+    let mut sweep = Sweep { call: Call::new(service, user, bucket, Arc::default()), ino, refused: None };
     if let Some(rules) = sweep.settings().await?.lifecycle.as_ref().filter(|rules| rules.reaches("")) {
         sweep.run(rules).await?;
     }
@@ -114,8 +112,8 @@ async fn visit(service: &Service, bucket: &str, ino: u64, has_rules: &mut bool) 
 }
 
 /// One pass over the objects of a bucket.
-struct Sweep<'a> {
-    call: Call<'a>,
+struct Sweep {
+    call: Call,
     ino: u64,
     /// The first failure that concerned only one key.
     refused: Option<Error>,
@@ -131,7 +129,7 @@ struct Dir {
     due: Option<u64>,
 }
 
-impl Sweep<'_> {
+impl Sweep {
     /// Returns the current settings, or the defaults if the name has come to mean another directory.
     async fn settings(&self) -> Result<Arc<Settings>> {
         let Call { service, user, bucket, .. } = &self.call;
@@ -212,12 +210,7 @@ impl Sweep<'_> {
             Some(Record::File { headers, .. }) => (kind.is_file(), headers.tags),
             _ => (kind.is_file(), Vec::new()),
         };
-        let object = Candidate {
-            key: &key,
-            size: size(&metadata),
-            arrived: lifecycle::arrival(&metadata),
-            tags: &tags,
-        };
+        let object = Candidate::new(&key, &metadata, &tags);
         let due = (is_key && self.is_due(rules, dir, object)).then_some(metadata.ino());
         if kind.is_dir() {
             let Some(arrived) = self.arrival(&key).await? else { return Ok(None) };
@@ -236,12 +229,9 @@ impl Sweep<'_> {
         let object =
             Object::find(&self.call.user, &location).await?.filter(|found| found.metadata.ino() == ino);
         let Some(object) = object else { return Ok(()) };
-        if self
-            .settings()
-            .await?
-            .lifecycle
-            .as_ref()
-            .is_some_and(|rules| self.is_due(rules, dir, object.candidate(key)))
+        let is_due = |rules| self.is_due(rules, dir, object.candidate(key));
+        let settings = self.settings().await?;
+        if settings.lifecycle.as_ref().is_some_and(is_due)
             && delete::remove_unchanged(&self.call, &location, object).await?
         {
             self.call.service.gateway.metrics.expired_objects.add(1);
@@ -264,7 +254,7 @@ async fn abort_uploads(service: &Service) -> Result<()> {
 
 async fn abort_uploads_of(service: &Service, user: &User) -> Result<()> {
     let gateway = &service.gateway;
-    for upload in multipart::uploads_of(gateway, user).await? {
+    for upload in gateway.staging.list::<multipart::Info>(user, multipart::KIND).await? {
         let (info, day) = (&upload.info, gateway.config.lifecycle_day);
         let settings = service.settings.of(user, &info.bucket).await?;
         let expiry =

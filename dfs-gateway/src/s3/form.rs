@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, ETAG, LOCATION};
@@ -22,14 +23,14 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use super::access::{self, Request};
-use super::error::{Error, Result, ensure, error};
+use super::error::{Error, Result, bail, ensure, error};
 use super::guard::{self, Query, header};
 use super::list::{Encoding, echoed};
 use super::location::Location;
 use super::payload::{Payload, incomplete};
 use super::record::{CONTENT_HEADERS, Headers};
 use super::region::{self, Credential};
-use super::service::Service;
+use super::service::{Call, Service};
 use super::{lifecycle, settings, tagging, write};
 use crate::{clock, secret};
 
@@ -50,7 +51,7 @@ fn malformed(cause: impl std::fmt::Display) -> Error {
 }
 
 pub(super) async fn upload(
-    service: &Service,
+    service: &Arc<Service>,
     head: Parts,
     bucket: &str,
     body: Body,
@@ -59,9 +60,9 @@ pub(super) async fn upload(
         multer::parse_boundary(header(&head.headers, CONTENT_TYPE).unwrap_or_default()).map_err(malformed)?;
     let (mut fields, file) = open(body, boundary).await?;
 
-    let key = fields
-        .get_mut("key")
-        .ok_or_else(|| error!(InvalidArgument, "the form needs the field key, before the file"))?;
+    let Some(key) = fields.get_mut("key") else {
+        bail!(InvalidArgument, "the form needs the field key, before the file");
+    };
     // Old browsers send the whole path.
     let name = file.file_name().and_then(|path| path.rsplit(['/', '\\']).next()).unwrap_or_default();
     *key = key.replace("${filename}", name);
@@ -69,16 +70,11 @@ pub(super) async fn upload(
     let sizes = check_policy(&policy, &fields, bucket)?;
 
     let (key, headers) = (&fields["key"], headers_of(&fields)?);
-    let request = Request {
-        operation: "PutObject",
-        method: &Method::PUT,
-        bucket,
-        key,
-        query: &Query::default(),
-        headers: &headers,
-    };
-    let call =
-        access::admit(service, &head.extensions, Some(key_id), request).await?.into_call(service, headers);
+    let query = &Query::default();
+    let request =
+        Request { operation: "PutObject", method: &Method::PUT, bucket, key, query, headers: &headers };
+    let admitted = access::admit(service, &head.extensions, Some(key_id), request).await?;
+    let call = Call { headers, ..admitted };
     let (location, mut stored) = (Location::new(bucket, key)?, Headers::of_request(&call.headers)?);
     if let Some(xml) = fields.get("tagging") {
         stored.tags = tagging::of_form(xml)?;
@@ -123,11 +119,8 @@ async fn read_fields(form: &mut Multipart<'static>) -> Result<(Fields, Field<'st
             return Ok((fields, field));
         }
         let value = String::from_utf8(field.bytes().await.map_err(malformed)?.into()).map_err(malformed)?;
-        ensure!(
-            fields.insert(name.clone(), value).is_none(),
-            InvalidArgument,
-            "the field {name:?} is repeated"
-        );
+        let is_new = fields.insert(name.clone(), value).is_none();
+        ensure!(is_new, InvalidArgument, "the field {name:?} is repeated");
     }
     Err(error!(InvalidArgument, "the form needs the field file"))
 }
@@ -137,11 +130,9 @@ async fn authenticate<'a>(service: &Service, fields: &'a Fields) -> Result<(&'a 
     let field = |name: &str| {
         fields.get(name).ok_or_else(|| error!(InvalidArgument, "the form needs the field {name}"))
     };
-    ensure!(
-        fields.contains_key("policy"),
-        AccessDenied,
-        "the form has no signed policy; uploads without a key are not allowed"
-    );
+    if !fields.contains_key("policy") {
+        bail!(AccessDenied, "the form has no signed policy; uploads without a key are not allowed");
+    }
     let policy = field("policy")?;
     let (id, expected, given) = if let Some(credential) = fields.get("x-amz-credential") {
         let credential = Credential::parse(credential)
@@ -156,10 +147,8 @@ async fn authenticate<'a>(service: &Service, fields: &'a Fields) -> Result<(&'a 
             return Err(guard::refuse_v2());
         }
         let (id, given) = (field("awsaccesskeyid")?, field("signature")?);
-        let key = hmac::Key::new(
-            hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
-            access::key(service, id).await?.secret.as_bytes(),
-        );
+        let access_key = access::key(service, id).await?;
+        let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, access_key.secret.as_bytes());
         (id.as_str(), BASE64_STANDARD.encode(hmac::sign(&key, policy.as_bytes())), given)
     };
     if !secret::equal(expected.as_bytes(), given.as_bytes()) {
@@ -173,11 +162,9 @@ async fn authenticate<'a>(service: &Service, fields: &'a Fields) -> Result<(&'a 
 /// Compares the fields with the policy, and returns the sizes that it allows the file.
 fn check_policy(policy: &PostPolicy, fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>> {
     ensure!(!policy.conditions.is_empty(), InvalidPolicyDocument, "the form's policy has no conditions");
-    ensure!(
-        lifecycle::seconds(&policy.expiration).is_some_and(|expiration| clock::unix_now() < expiration),
-        AccessDenied,
-        "the form's policy has expired"
-    );
+    let is_current =
+        lifecycle::seconds(&policy.expiration).is_some_and(|expiration| clock::unix_now() < expiration);
+    ensure!(is_current, AccessDenied, "the form's policy has expired");
     let (mut sizes, mut covered) = (0..=u64::MAX, Vec::new());
     for condition in &policy.conditions {
         let value = |field: &str| {
@@ -204,12 +191,8 @@ fn check_policy(policy: &PostPolicy, fields: &Fields, bucket: &str) -> Result<Ra
     };
     // A checksum can only make the upload fail.
     let is_checksum = |name: &str| name.starts_with("x-amz-checksum-");
-    match fields
-        .keys()
-        .map(String::as_str)
-        .chain(["bucket"])
-        .find(|name| !is_exempt(name) && !is_checksum(name) && !covered.contains(name))
-    {
+    let mut names = fields.keys().map(String::as_str).chain(["bucket"]);
+    match names.find(|name| !is_exempt(name) && !is_checksum(name) && !covered.contains(name)) {
         Some(name) => Err(error!(AccessDenied, "the policy has no condition for the field {name:?}")),
         None => Ok(sizes),
     }
@@ -225,7 +208,7 @@ fn headers_of(fields: &Fields) -> Result<HeaderMap> {
             || CONTENT_HEADERS.iter().any(|known| known == name)
         {
             let (Ok(header), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
-                return Err(error!(InvalidArgument, "the field {name:?} is not a valid header"));
+                bail!(InvalidArgument, "the field {name:?} is not a valid header");
             };
             headers.insert(header, value);
         }

@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header::AsHeaderName};
 use percent_encoding::percent_decode_str;
 
-use super::error::{Error, Result, ensure, error};
+use super::error::{Error, Result, bail, ensure, error};
 use super::supported::SUBRESOURCES;
 use crate::clock;
 
@@ -40,11 +40,9 @@ impl Query {
         };
         let mut pairs = Vec::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-            ensure!(
-                pairs.len() < PARAMETERS_MAX,
-                InvalidURI,
-                "the query has over {PARAMETERS_MAX} parameters"
-            );
+            if pairs.len() >= PARAMETERS_MAX {
+                bail!(InvalidURI, "the query has over {PARAMETERS_MAX} parameters");
+            }
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             pairs.push((decode(name)?, decode(value)?));
         }
@@ -88,39 +86,31 @@ pub(super) fn check(head: &mut Parts, refuses_v2: bool) -> Result<(Query, Signat
     if let Some((name, _)) =
         query.0.iter().find(|(name, _)| SUBRESOURCES.contains(&name.as_str()) && !names.insert(name))
     {
-        return Err(error!(InvalidArgument, "the parameter {name:?} is repeated"));
+        bail!(InvalidArgument, "the parameter {name:?} is repeated");
     }
     // s3s could otherwise verify another value than the one that is checked here.
     check_single(&head.headers, AUTHORIZATION.as_str())?;
     let authorization = header(&head.headers, AUTHORIZATION);
+    // A proxy's own Authorization header does not disturb a presigned URL.
+    let may_be_presigned = authorization.is_none_or(|text| !text.starts_with("AWS"));
     let signature = match (authorization, query.get("Signature"), query.get("X-Amz-Signature")) {
         (None, None, None) => Signature::None,
-        (None, Some(_), None) => Signature::V2,
-        (None, None, Some(signature)) => Signature::V4(presigned(&query, signature)?),
+        (_, Some(_), None) if may_be_presigned => Signature::V2,
+        (_, None, Some(signature)) if may_be_presigned => Signature::V4(presigned(&query, signature)?),
         (Some(text), None, None) if text.starts_with("AWS ") => {
-            ensure!(
-                text.contains(':'),
-                InvalidArgument,
-                "the Authorization header must be AWS KEY:SIGNATURE"
-            );
+            if !text.contains(':') {
+                bail!(InvalidArgument, "the Authorization header must be AWS KEY:SIGNATURE");
+            }
             check_date(&head.headers)?;
             Signature::V2
         }
         (Some(text), None, None) => Signature::V4(authorized(text, &head.headers)?),
-        // A proxy's own Authorization header does not disturb a presigned URL.
-        (Some(text), None, Some(signature)) if !text.starts_with("AWS") => {
-            Signature::V4(presigned(&query, signature)?)
-        }
-        (Some(text), Some(_), None) if !text.starts_with("AWS") => Signature::V2,
-        _ => return Err(error!(InvalidArgument, "a request can have only one signature")),
+        _ => bail!(InvalidArgument, "a request can have only one signature"),
     };
     for (name, value) in head.headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
         // s3s leaves such a value out of the signature.
-        ensure!(
-            str::from_utf8(value.as_bytes()).is_ok(),
-            InvalidArgument,
-            "the header {name} is not valid UTF-8"
-        );
+        let is_text = str::from_utf8(value.as_bytes()).is_ok();
+        ensure!(is_text, InvalidArgument, "the header {name} is not valid UTF-8");
     }
     match &signature {
         Signature::None => {}
@@ -132,11 +122,9 @@ pub(super) fn check(head: &mut Parts, refuses_v2: bool) -> Result<(Query, Signat
 
 fn presigned(query: &Query, signature: &str) -> Result<V4> {
     let field = |name: &str| query.get(name).unwrap_or_default().to_owned();
-    ensure!(
-        !field("X-Amz-Expires").parse::<i64>().is_ok_and(|seconds| seconds <= 0),
-        AccessDenied,
-        "the URL has expired"
-    );
+    if field("X-Amz-Expires").parse::<i64>().is_ok_and(|seconds| seconds <= 0) {
+        bail!(AccessDenied, "the URL has expired");
+    }
     ensure!(
         field("X-Amz-Expires").parse::<u64>().is_ok_and(|seconds| seconds <= PRESIGNED_SECONDS_MAX),
         AuthorizationQueryParametersError,
@@ -155,15 +143,11 @@ fn authorized(authorization: &str, headers: &HeaderMap) -> Result<V4> {
     // The first comma ends the credential, unless the client put one into it. Such a header has too many fields.
     let fields =
         authorization.strip_prefix("AWS4-HMAC-SHA256 ").unwrap_or_default().split(',').collect::<Vec<_>>();
+    let malformed = "the Authorization header is not an AWS4-HMAC-SHA256 signature";
     let field = |at: usize, name: &str| {
         let value =
             fields.get(at).filter(|_| fields.len() == 3).and_then(|field| field.trim().strip_prefix(name));
-        value.map(str::to_owned).ok_or_else(|| {
-            error!(
-                AuthorizationHeaderMalformed,
-                "the Authorization header is not an AWS4-HMAC-SHA256 signature"
-            )
-        })
+        value.map(str::to_owned).ok_or_else(|| error!(AuthorizationHeaderMalformed, "{malformed}"))
     };
     Ok(V4 {
         credential: field(0, "Credential=")?,
@@ -187,10 +171,8 @@ fn check_date(headers: &HeaderMap) -> Result<()> {
     let name = if headers.contains_key("x-amz-date") { "x-amz-date" } else { "date" };
     let text =
         header(headers, name).filter(|_| headers.get_all(name).iter().count() == 1).unwrap_or_default();
-    let text = ["+0000", "-0000", "UTC"]
-        .iter()
-        .find_map(|zone| text.strip_suffix(zone))
-        .map_or(text.to_owned(), |time| format!("{time}GMT"));
+    let time = ["+0000", "-0000", "UTC"].iter().find_map(|zone| text.strip_suffix(zone));
+    let text = time.map_or(text.to_owned(), |time| format!("{time}GMT"));
     // As in S3, the name of the day need not fit the date.
     let date = text.split_once(',').map_or("", |(_, date)| date);
     let time = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"]
@@ -207,11 +189,9 @@ fn check_date(headers: &HeaderMap) -> Result<()> {
 
 fn check_single(headers: &HeaderMap, name: &str) -> Result<()> {
     let mut values = headers.get_all(name).iter();
-    ensure!(
-        values.next().is_none_or(|value| str::from_utf8(value.as_bytes()).is_ok()) && values.next().is_none(),
-        InvalidArgument,
-        "the header {name} is repeated, or not valid UTF-8"
-    );
+    let is_single =
+        values.next().is_none_or(|value| str::from_utf8(value.as_bytes()).is_ok()) && values.next().is_none();
+    ensure!(is_single, InvalidArgument, "the header {name} is repeated, or not valid UTF-8");
     Ok(())
 }
 
@@ -224,17 +204,13 @@ fn check_v2(headers: &HeaderMap, query: &Query, is_refused: bool) -> Result<()> 
     check_single(headers, "content-type")?;
     let mut overrides = BTreeSet::new();
     for (name, _) in &query.0 {
-        ensure!(
-            !name.starts_with("response-") || overrides.insert(name),
-            InvalidArgument,
-            "the parameter {name:?} is repeated"
-        );
+        if name.starts_with("response-") && !overrides.insert(name) {
+            bail!(InvalidArgument, "the parameter {name:?} is repeated");
+        }
         // A client that replays a request for a bucket could add it.
-        ensure!(
-            name != "publicAccessBlock",
-            InvalidRequest,
-            "signature version 2 does not cover {name}; use version 4"
-        );
+        if name == "publicAccessBlock" {
+            bail!(InvalidRequest, "signature version 2 does not cover {name}; use version 4");
+        }
     }
     Ok(())
 }
@@ -245,11 +221,8 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> Result<()> {
     ensure!(is_signed("host"), AccessDenied, "the header host must be signed");
     for name in headers.keys().filter(|name| name.as_str().starts_with("x-amz-")) {
         // The payload's hash is part of a header signature in any case, and can only restrict a presigned request.
-        ensure!(
-            name == "x-amz-content-sha256" || is_signed(name.as_str()),
-            AccessDenied,
-            "the header {name} must be signed"
-        );
+        let is_covered = name == "x-amz-content-sha256" || is_signed(name.as_str());
+        ensure!(is_covered, AccessDenied, "the header {name} must be signed");
     }
     Ok(())
 }
@@ -268,7 +241,7 @@ fn move_to_headers(query: Query, headers: &mut HeaderMap, is_v2: bool) -> Result
             rest.0.push((name, value));
         } else if !is_placeholder && !SIGNATURE_PARAMETERS.contains(&lower.as_str()) {
             let (Ok(name), Ok(value)) = (HeaderName::try_from(lower), HeaderValue::try_from(value)) else {
-                return Err(error!(InvalidArgument, "the parameter {name:?} is not a valid header"));
+                bail!(InvalidArgument, "the parameter {name:?} is not a valid header");
             };
             headers.entry(name).or_insert(value);
         }

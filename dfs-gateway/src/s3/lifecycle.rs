@@ -7,9 +7,9 @@ use dfs_client::fs::Metadata;
 use s3s::dto::{self, ExpirationStatus, LifecycleRule, Timestamp, TimestampFormat};
 
 use super::document;
-use super::error::{Result, ensure};
+use super::error::{Result, bail, ensure};
 use super::list::Encoding;
-use super::object::printable;
+use super::object::{printable, size};
 use super::service::Call;
 use super::settings::{self, Lifecycle, Xml};
 use super::tagging::Tags;
@@ -20,32 +20,21 @@ const RULES_MAX: usize = 1000;
 const ID_MAX: usize = 255;
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
-pub(super) async fn get(
-    call: &Call<'_>,
-    _: dto::GetBucketLifecycleConfigurationInput,
-) -> Result<dto::GetBucketLifecycleConfigurationOutput> {
+pub(super) async fn get(call: &Call) -> Result<dto::GetBucketLifecycleConfigurationOutput> {
     let rules =
         settings::read(call).await?.lifecycle.as_ref().map(|found| found.configuration.0.rules.clone());
-    ensure!(
-        rules.is_some(),
-        NoSuchLifecycleConfiguration,
-        "the bucket {} has no lifecycle rules",
-        call.bucket
-    );
+    if rules.is_none() {
+        bail!(NoSuchLifecycleConfiguration, "the bucket {} has no lifecycle rules", call.bucket);
+    }
     Ok(dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() })
 }
 
-pub(super) async fn put(
-    call: &Call<'_>,
-    input: dto::PutBucketLifecycleConfigurationInput,
-) -> Result<dto::PutBucketLifecycleConfigurationOutput> {
+pub(super) async fn put(call: &Call, input: dto::PutBucketLifecycleConfigurationInput) -> Result<()> {
     ensure!(input.lifecycle_configuration.is_some(), MalformedXML, "the request has no rules");
     let mut configuration: dto::BucketLifecycleConfiguration = document::of_request(call)?;
-    ensure!(
-        configuration.rules.len() <= RULES_MAX,
-        InvalidRequest,
-        "a bucket can have at most {RULES_MAX} lifecycle rules"
-    );
+    if configuration.rules.len() > RULES_MAX {
+        bail!(InvalidRequest, "a bucket can have at most {RULES_MAX} lifecycle rules");
+    }
     let mut ids = BTreeSet::new();
     for rule in &mut configuration.rules {
         let id = rule.id.take().filter(|id| !id.is_empty()).unwrap_or_else(secret::token);
@@ -58,34 +47,21 @@ pub(super) async fn put(
     let lifecycle = Lifecycle { owner: call.user.account.owner(), configuration: Xml::new(configuration)? };
     settings::change(call, |settings| settings.lifecycle = Some(lifecycle.clone())).await?;
     call.service.changed_rules.add(&call.bucket);
-    Ok(dto::PutBucketLifecycleConfigurationOutput::default())
+    Ok(())
 }
 
-pub(super) async fn delete(
-    call: &Call<'_>,
-    _: dto::DeleteBucketLifecycleInput,
-) -> Result<dto::DeleteBucketLifecycleOutput> {
-    settings::change(call, |settings| settings.lifecycle = None).await?;
-    Ok(dto::DeleteBucketLifecycleOutput::default())
+pub(super) async fn delete(call: &Call) -> Result<()> {
+    settings::change(call, |settings| settings.lifecycle = None).await
 }
 
 fn check_filter(rule: &LifecycleRule, id: &str) -> Result<()> {
-    ensure!(
-        matches!(rule.status.as_str(), ExpirationStatus::ENABLED | ExpirationStatus::DISABLED),
-        MalformedXML,
-        "the status of the rule {id:?} must be Enabled or Disabled"
-    );
+    let has_status = matches!(rule.status.as_str(), ExpirationStatus::ENABLED | ExpirationStatus::DISABLED);
+    ensure!(has_status, MalformedXML, "the status of the rule {id:?} must be Enabled or Disabled");
     let filter = Filter::of(rule);
-    ensure!(
-        filter.prefixes.windows(2).all(|pair| pair[0] == pair[1]),
-        MalformedXML,
-        "the rule {id:?} has more than one prefix"
-    );
-    ensure!(
-        filter.tags.iter().all(|tag| tag.key.as_ref().is_some_and(|key| !key.is_empty())),
-        InvalidArgument,
-        "a tag of the rule {id:?} has no key"
-    );
+    let has_one_prefix = filter.prefixes.windows(2).all(|pair| pair[0] == pair[1]);
+    ensure!(has_one_prefix, MalformedXML, "the rule {id:?} has more than one prefix");
+    let has_tag_keys = filter.tags.iter().all(|tag| tag.key.as_ref().is_some_and(|key| !key.is_empty()));
+    ensure!(has_tag_keys, InvalidArgument, "a tag of the rule {id:?} has no key");
     ensure!(
         filter.above.is_none_or(|above| above >= 0)
             && filter.below.is_none_or(|below| below > filter.above.unwrap_or(0)),
@@ -112,25 +88,17 @@ fn check_actions(rule: &LifecycleRule, id: &str) -> Result<()> {
         "no rule was applied, because the rule {id:?} has a transition; use `dfs goal set --cold` for cold data"
     );
     // Actions on old versions and on delete markers hold trivially, because there are none.
-    ensure!(
-        rule.expiration.is_some() || upload_days.is_some() || rule.noncurrent_version_expiration.is_some(),
-        InvalidRequest,
-        "the rule {id:?} has no action"
-    );
-    ensure!(
-        rule.expiration.as_ref().is_none_or(|expiration| match (days, date) {
-            (None, None) => expiration.expired_object_delete_marker.is_some(),
-            (Some(_), Some(_)) => false,
-            _ => true,
-        }),
-        MalformedXML,
-        "the expiration of the rule {id:?} needs either Days or Date"
-    );
-    ensure!(
-        days.into_iter().chain(upload_days).all(|days| days > 0),
-        InvalidArgument,
-        "the days of the rule {id:?} must be above zero"
-    );
+    let has_action =
+        rule.expiration.is_some() || upload_days.is_some() || rule.noncurrent_version_expiration.is_some();
+    ensure!(has_action, InvalidRequest, "the rule {id:?} has no action");
+    let has_one_time = rule.expiration.as_ref().is_none_or(|expiration| match (days, date) {
+        (None, None) => expiration.expired_object_delete_marker.is_some(),
+        (Some(_), Some(_)) => false,
+        _ => true,
+    });
+    ensure!(has_one_time, MalformedXML, "the expiration of the rule {id:?} needs either Days or Date");
+    let are_positive = days.into_iter().chain(upload_days).all(|days| days > 0);
+    ensure!(are_positive, InvalidArgument, "the days of the rule {id:?} must be above zero");
     ensure!(
         date.is_none_or(|date| seconds(date).is_some_and(|seconds| seconds % DAY.as_secs() == 0)),
         InvalidArgument,
@@ -159,22 +127,15 @@ impl<'a> Filter<'a> {
         let filter = rule.filter.as_ref();
         let and = filter.and_then(|filter| filter.and.as_ref());
         let prefixes = [Some(&rule.prefix), filter.map(|filter| &filter.prefix), and.map(|and| &and.prefix)];
-        let above = [
-            filter.map(|filter| filter.object_size_greater_than),
-            and.map(|and| and.object_size_greater_than),
-        ];
-        let below =
-            [filter.map(|filter| filter.object_size_less_than), and.map(|and| and.object_size_less_than)];
+        let above = filter.and_then(|filter| filter.object_size_greater_than);
+        let below = filter.and_then(|filter| filter.object_size_less_than);
+        let prefixes = prefixes.into_iter().filter_map(|prefix| prefix?.as_deref());
         let tags = and.and_then(|and| and.tags.as_ref()).into_iter().flatten();
         Filter {
-            prefixes: prefixes
-                .into_iter()
-                .filter_map(|prefix| prefix?.as_deref())
-                .filter(|prefix| !prefix.is_empty())
-                .collect(),
+            prefixes: prefixes.filter(|prefix| !prefix.is_empty()).collect(),
             tags: tags.chain(filter.and_then(|filter| filter.tag.as_ref())).collect(),
-            above: above.into_iter().flatten().flatten().max(),
-            below: below.into_iter().flatten().flatten().min(),
+            above: above.into_iter().chain(and.and_then(|and| and.object_size_greater_than)).max(),
+            below: below.into_iter().chain(and.and_then(|and| and.object_size_less_than)).min(),
         }
     }
 
@@ -200,9 +161,11 @@ pub(super) struct Candidate<'a> {
     pub(super) tags: &'a Tags,
 }
 
-/// Returns the latest time at which a file can have got its contents and its name. `cp -p` and `mv` keep only the mtime.
-pub(super) fn arrival(file: &Metadata) -> SystemTime {
-    printable(file.modified().max(file.changed()))
+impl<'a> Candidate<'a> {
+    /// Counts the age from the latest time at which the file can have got its contents and its name. `cp -p` and `mv` keep only the mtime.
+    pub(super) fn new(key: &'a str, file: &Metadata, tags: &'a Tags) -> Candidate<'a> {
+        Candidate { key, size: size(file), arrived: printable(file.modified().max(file.changed())), tags }
+    }
 }
 
 /// Returns the first midnight after `days` have passed, in seconds since 1970.
@@ -242,16 +205,14 @@ impl Lifecycle {
     /// Returns the earliest time at which a rule aborts an upload.
     pub(super) fn upload_expiry(&self, key: &str, initiated: SystemTime, day: Duration) -> Option<u64> {
         let rules = self.enabled().filter(|rule| Filter::of(rule).matches(key, 0, &Tags::new()));
-        rules
-            .filter_map(|rule| {
-                after(initiated, rule.abort_incomplete_multipart_upload.as_ref()?.days_after_initiation?, day)
-            })
-            .min()
+        let days =
+            rules.filter_map(|rule| rule.abort_incomplete_multipart_upload.as_ref()?.days_after_initiation);
+        days.filter_map(|days| after(initiated, days, day)).min()
     }
 }
 
 /// Returns the value of the header `x-amz-expiration` for an object in the request's bucket.
-pub(super) fn header(call: &Call<'_>, object: Candidate<'_>) -> Option<String> {
+pub(super) fn header(call: &Call, object: Candidate<'_>) -> Option<String> {
     let (time, id) = call.settings.lifecycle.as_ref()?.expiry(object, DAY)?;
     let date =
         httpdate::fmt_http_date(printable(SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(time))?));

@@ -34,11 +34,8 @@ impl Encoding {
     pub(super) const URL: Encoding = Encoding { is_url: true };
 
     pub(super) fn new(requested: Option<&EncodingType>) -> Result<Encoding> {
-        ensure!(
-            requested.is_none_or(|name| name.as_str() == "url"),
-            InvalidArgument,
-            "encoding-type must be url"
-        );
+        let is_known = requested.is_none_or(|name| name.as_str() == "url");
+        ensure!(is_known, InvalidArgument, "encoding-type must be url");
         Ok(Encoding { is_url: requested.is_some() })
     }
 
@@ -81,16 +78,11 @@ fn objects(listed: Vec<(String, Entry)>, encoding: Encoding, owner: Option<&dto:
     listed.into_iter().map(describe).collect()
 }
 
-pub(super) async fn v1(call: &Call<'_>, input: dto::ListObjectsInput) -> Result<dto::ListObjectsOutput> {
+pub(super) async fn v1(call: &Call, input: dto::ListObjectsInput) -> Result<dto::ListObjectsOutput> {
     let (encoding, max) = (Encoding::new(input.encoding_type.as_ref())?, page_size(input.max_keys)?);
     let (prefix, marker) = (input.prefix.unwrap_or_default(), input.marker.unwrap_or_default());
-    let selection = Selection {
-        bucket: &input.bucket,
-        prefix: &prefix,
-        delimiter: input.delimiter.as_deref().unwrap_or_default(),
-        after: marker.clone(),
-        max: max.into(),
-    };
+    let delimiter = input.delimiter.as_deref().unwrap_or_default();
+    let selection = Selection { prefix: &prefix, delimiter, after: marker.clone(), max: max.into() };
     let page = walk::page(call, selection).await?;
     Ok(dto::ListObjectsOutput {
         name: Some(input.bucket),
@@ -108,7 +100,7 @@ pub(super) async fn v1(call: &Call<'_>, input: dto::ListObjectsInput) -> Result<
     })
 }
 
-pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Result<dto::ListObjectsV2Output> {
+pub(super) async fn v2(call: &Call, input: dto::ListObjectsV2Input) -> Result<dto::ListObjectsV2Output> {
     let (encoding, max) = (Encoding::new(input.encoding_type.as_ref())?, page_size(input.max_keys)?);
     let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
     let (listing, after) = match token {
@@ -118,14 +110,9 @@ pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Resul
         None => (secret::random(), input.start_after.clone().unwrap_or_default()),
     };
     let prefix = input.prefix.unwrap_or_default();
-    let selection = Selection {
-        bucket: &input.bucket,
-        prefix: &prefix,
-        delimiter: input.delimiter.as_deref().unwrap_or_default(),
-        after,
-        max: max.into(),
-    };
-    let page = walk::page(call, selection).await?;
+    let delimiter = input.delimiter.as_deref().unwrap_or_default();
+    let page = walk::page(call, Selection { prefix: &prefix, delimiter, after, max: max.into() }).await?;
+    let token_of = |next: String| BASE64_URL_SAFE_NO_PAD.encode([&listing, next.as_bytes()].concat());
     let owner = (input.fetch_owner == Some(true)).then(|| buckets::owner(&call.user));
     Ok(dto::ListObjectsV2Output {
         name: Some(input.bucket),
@@ -136,9 +123,7 @@ pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Resul
         key_count: i32::try_from(page.objects.len() + page.prefixes.len()).ok(),
         is_truncated: Some(page.next.is_some()),
         continuation_token: input.continuation_token,
-        next_continuation_token: page
-            .next
-            .map(|next| BASE64_URL_SAFE_NO_PAD.encode([&listing, next.as_bytes()].concat())),
+        next_continuation_token: page.next.map(token_of),
         contents: Some(objects(page.objects, encoding, owner.as_ref())),
         common_prefixes: Some(encoding.prefixes(&page.prefixes)),
         encoding_type: input.encoding_type,
@@ -148,7 +133,7 @@ pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Resul
 
 /// Lists each key as its only version, `null`.
 pub(super) async fn versions(
-    call: &Call<'_>,
+    call: &Call,
     input: dto::ListObjectVersionsInput,
 ) -> Result<dto::ListObjectVersionsOutput> {
     supported::check_version(input.version_id_marker.as_deref().filter(|version| !version.is_empty()))?;

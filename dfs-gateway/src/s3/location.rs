@@ -4,10 +4,11 @@ use std::path::Path;
 
 use dfs_proto::units::NAME_MAX;
 
-use super::error::{Result, ensure};
+use super::error::{Result, bail, ensure};
 
 /// The longest key, in bytes.
 pub(super) const KEY_MAX: usize = 1024;
+pub(super) const MARKER_WITH_DATA: &str = "a key that ends with a slash is a directory, and cannot have data";
 
 #[derive(Debug)]
 pub(super) struct Location<'a> {
@@ -28,11 +29,9 @@ impl<'a> Location<'a> {
                 InvalidArgument,
                 "the key {key:?} is not a valid path: it has NUL, or a component that is empty, \".\" or \"..\""
             );
-            ensure!(
-                name.len() <= NAME_MAX,
-                KeyTooLongError,
-                "a component of the key exceeds {NAME_MAX} bytes"
-            );
+            if name.len() > NAME_MAX {
+                bail!(KeyTooLongError, "a component of the key exceeds {NAME_MAX} bytes");
+            }
         }
         Ok(Location { bucket, key, path: format!("/{bucket}/{relative}") })
     }

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use dfs_client::fs::{self, Condition, File, Metadata};
+use dfs_client::fs::{Condition, File, Metadata};
 use s3s::dto::{self, ChecksumType, ETag, StorageClass};
 use serde::{Deserialize, Serialize};
 
 use super::buckets;
 use super::checksum::{Algorithm, Digests, checksum_type, with_checksum};
-use super::error::{Error, Result, ensure, error};
+use super::error::{Result, bail, ensure, error};
 use super::list::{Encoding, echoed, page_size};
 use super::location::Location;
 use super::object::{signed, timestamp};
@@ -21,12 +21,10 @@ use super::record::{Content, Headers, Record, XATTR};
 use super::service::Call;
 use super::walk::common_prefix;
 use super::write::{Draft, recorded};
-use crate::accounts::User;
 use crate::clock;
-use crate::gateway::Gateway;
-use crate::staging::{self, Destination, Staged};
+use crate::staging::{self, Destination, Staged, in_upload};
 
-const KIND: &str = "s3";
+pub(super) const KIND: &str = "s3";
 const PARTS_MAX: u16 = 10_000;
 const PART_SIZE_MAX: u64 = 5 << 30;
 
@@ -71,33 +69,19 @@ pub(super) fn part_path(upload: &Upload, number: u16) -> PathBuf {
     upload.dir.join(number.to_string())
 }
 
-fn no_upload() -> Error {
-    staging::Error::Gone.into()
+pub(super) async fn upload_by_id(call: &Call, id: &str) -> Result<Option<Upload>> {
+    Ok(call.staging().get(&call.user, KIND, id).await?)
 }
 
-/// Converts an error in an upload's directory.
-fn staging_error(error: fs::Error) -> Error {
-    staging::in_upload(error).into()
-}
-
-pub(super) async fn upload_by_id(call: &Call<'_>, id: &str) -> Result<Option<Upload>> {
-    Ok(call.service.gateway.staging.get(&call.user, KIND, id).await?)
-}
-
-pub(super) async fn find_upload(call: &Call<'_>, bucket: &str, key: &str, id: &str) -> Result<Upload> {
-    let upload = upload_by_id(call, id).await?;
-    upload.filter(|upload| upload.info.bucket == bucket && upload.info.key == key).ok_or_else(no_upload)
-}
-
-/// Returns an account's uploads, oldest first.
-pub(super) async fn uploads_of(gateway: &Gateway, user: &User) -> Result<Vec<Upload>> {
-    Ok(gateway.staging.list(user, KIND).await?)
+pub(super) async fn find_upload(call: &Call, key: &str, id: &str) -> Result<Upload> {
+    let is_for_key = |upload: &Upload| upload.info.bucket == call.bucket && upload.info.key == key;
+    Ok(upload_by_id(call, id).await?.filter(is_for_key).ok_or(staging::Error::Gone)?)
 }
 
 /// Returns the keys and IDs of the account's uploads to a bucket. Some may be gone already.
-pub(super) async fn uploads_in(call: &Call<'_>, bucket: &str) -> Result<Vec<(String, String)>> {
+pub(super) async fn uploads_in(call: &Call, bucket: &str) -> Result<Vec<(String, String)>> {
     let (top, mut found) = (format!("/{bucket}/"), Vec::new());
-    for (id, path) in call.service.gateway.staging.destinations(&call.user, KIND).await? {
+    for (id, path) in call.staging().destinations(&call.user, KIND).await? {
         let key = match path {
             Some(path) => path.strip_prefix(&top).map(str::to_owned),
             None => {
@@ -109,9 +93,9 @@ pub(super) async fn uploads_in(call: &Call<'_>, bucket: &str) -> Result<Vec<(Str
     Ok(found)
 }
 
-pub(super) async fn parts(call: &Call<'_>, upload: &Upload) -> Result<BTreeMap<u16, Part>> {
+pub(super) async fn parts(call: &Call, upload: &Upload) -> Result<BTreeMap<u16, Part>> {
     let read = async {
-        let mut entries = call.service.gateway.staging.fs().read_dir_with_xattr(&upload.dir, XATTR).await?;
+        let mut entries = call.staging().fs().read_dir_with_xattr(&upload.dir, XATTR).await?;
         let mut parts = BTreeMap::new();
         while let Some(entry) = entries.next_entry().await? {
             let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
@@ -124,7 +108,7 @@ pub(super) async fn parts(call: &Call<'_>, upload: &Upload) -> Result<BTreeMap<u
         }
         Ok(parts)
     };
-    read.await.map_err(staging_error)
+    Ok(read.await.map_err(in_upload)?)
 }
 
 fn destination<'a>(location: &'a Location<'_>) -> Destination<'a> {
@@ -138,42 +122,36 @@ pub(super) struct NewPart {
 }
 
 impl NewPart {
-    pub(super) async fn new(call: &Call<'_>, upload: &Upload, number: i32, len: u64) -> Result<NewPart> {
-        let (staging, number) = (&call.service.gateway.staging, part_number(number)?);
+    pub(super) async fn new(call: &Call, upload: &Upload, number: i32, len: u64) -> Result<NewPart> {
+        let number = part_number(number)?;
         ensure!(len <= PART_SIZE_MAX, EntityTooLarge, "a part must not exceed {PART_SIZE_MAX} bytes");
         call.check_size(len)?;
         let location = Location::new(&upload.info.bucket, &upload.info.key)?;
-        let file = staging
-            .create_part(&call.user, (&upload.dir, number.into()), len, destination(&location))
-            .await?;
-        Ok(NewPart { file, len })
+        let (part, to) = ((upload.dir.as_path(), number.into()), destination(&location));
+        Ok(NewPart { file: call.staging().create_part(&call.user, part, len, to).await?, len })
     }
 
     pub(super) async fn publish(self, digests: Digests) -> Result<Part> {
         let content = Content::from(digests);
         let options = recorded(self.len, content.clone(), Headers::default(), Condition::Any);
-        Ok(Part { metadata: self.file.publish(&options).await.map_err(staging_error)?, content })
+        Ok(Part { metadata: self.file.publish(&options).await.map_err(in_upload)?, content })
     }
 }
 
 pub(super) async fn create(
-    call: &Call<'_>,
+    call: &Call,
     input: dto::CreateMultipartUploadInput,
 ) -> Result<dto::CreateMultipartUploadOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
-    ensure!(
-        !location.is_marker(),
-        InvalidArgument,
-        "a key that ends with a slash is a directory, and cannot have parts"
-    );
+    if location.is_marker() {
+        bail!(InvalidArgument, "a key that ends with a slash is a directory, and cannot have parts");
+    }
     let (headers, algorithm) = (Headers::of_request(&call.headers)?, Algorithm::requested(&call.headers));
     let is_composite = match (input.checksum_type.as_ref().map(ChecksumType::as_str), algorithm) {
         (None, algorithm) => algorithm != Some(Algorithm::Crc64Nvme),
         (Some(ChecksumType::COMPOSITE), Some(algorithm)) if algorithm != Algorithm::Crc64Nvme => true,
         (Some(ChecksumType::FULL_OBJECT), Some(algorithm)) if algorithm.crc().is_some() => false,
-        (Some(kind), _) => {
-            return Err(error!(InvalidRequest, "the checksum type {kind} needs another algorithm"));
-        }
+        (Some(kind), _) => bail!(InvalidRequest, "the checksum type {kind} needs another algorithm"),
     };
     buckets::check(&call.user, &input.bucket).await?;
     // Parts are written as root, so the user's right to the key is checked here. Each part and the completion check it again.
@@ -181,7 +159,7 @@ pub(super) async fn create(
     let (bucket, key) = (input.bucket.clone(), input.key.clone());
     let info = Info { bucket, key, initiated: clock::now(), headers, algorithm, is_composite };
     let Upload { id, info, .. } =
-        call.service.gateway.staging.create(&call.user, KIND, info, destination(&location)).await?;
+        call.staging().create(&call.user, KIND, info, destination(&location)).await?;
     Ok(dto::CreateMultipartUploadOutput {
         checksum_algorithm: algorithm.map(Algorithm::dto),
         checksum_type: info.checksum_type(),
@@ -192,18 +170,14 @@ pub(super) async fn create(
     })
 }
 
-pub(super) async fn put_part(call: &Call<'_>, input: dto::UploadPartInput) -> Result<dto::UploadPartOutput> {
+pub(super) async fn put_part(call: &Call, input: dto::UploadPartInput) -> Result<dto::UploadPartOutput> {
     let mut payload = Payload::new(call, input.body)?;
-    let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
+    let upload = find_upload(call, &input.key, &input.upload_id).await?;
     if let Some(algorithm) = upload.info.algorithm {
         let sent = *payload.claims.algorithm.get_or_insert(algorithm);
-        ensure!(
-            sent == algorithm,
-            InvalidRequest,
-            "the upload uses {}, not {}",
-            algorithm.name(),
-            sent.name()
-        );
+        if sent != algorithm {
+            bail!(InvalidRequest, "the upload uses {}, not {}", algorithm.name(), sent.name());
+        }
     }
     let part = NewPart::new(call, &upload, input.part_number, payload.len).await?;
     let digests = payload.write_to(&part.file).await?;
@@ -212,25 +186,20 @@ pub(super) async fn put_part(call: &Call<'_>, input: dto::UploadPartInput) -> Re
     Ok(with_checksum!(output, part.content.checksum.as_ref()))
 }
 
-pub(super) async fn abort(
-    call: &Call<'_>,
-    input: dto::AbortMultipartUploadInput,
-) -> Result<dto::AbortMultipartUploadOutput> {
-    let (staging, upload) =
-        (&call.service.gateway.staging, find_upload(call, &input.bucket, &input.key, &input.upload_id));
-    staging.remove(&upload.await?).await?;
-    staging.fs().sync_dir("/").await.map_err(staging_error)?;
-    Ok(dto::AbortMultipartUploadOutput::default())
+pub(super) async fn abort(call: &Call, input: dto::AbortMultipartUploadInput) -> Result<()> {
+    call.staging().remove(&find_upload(call, &input.key, &input.upload_id).await?).await?;
+    call.staging().fs().sync_dir("/").await.map_err(in_upload)?;
+    Ok(())
 }
 
-fn initiator(call: &Call<'_>) -> dto::Initiator {
+fn initiator(call: &Call) -> dto::Initiator {
     let dto::Owner { display_name, id } = buckets::owner(&call.user);
     dto::Initiator { display_name, id }
 }
 
-pub(super) async fn list_parts(call: &Call<'_>, input: dto::ListPartsInput) -> Result<dto::ListPartsOutput> {
+pub(super) async fn list_parts(call: &Call, input: dto::ListPartsInput) -> Result<dto::ListPartsOutput> {
     let (max, after) = (page_size(input.max_parts)?, input.part_number_marker.unwrap_or(0));
-    let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
+    let upload = find_upload(call, &input.key, &input.upload_id).await?;
     let mut rest = parts(call, &upload).await?.into_iter().filter(|(number, _)| i32::from(*number) > after);
     let describe = |(number, part): (u16, Part)| {
         let output = dto::Part {
@@ -262,7 +231,7 @@ pub(super) async fn list_parts(call: &Call<'_>, input: dto::ListPartsInput) -> R
 }
 
 pub(super) async fn list_uploads(
-    call: &Call<'_>,
+    call: &Call,
     input: dto::ListMultipartUploadsInput,
 ) -> Result<dto::ListMultipartUploadsOutput> {
     let (encoding, max) = (Encoding::new(input.encoding_type.as_ref())?, page_size(input.max_uploads)?);

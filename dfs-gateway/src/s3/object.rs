@@ -7,7 +7,7 @@ use s3s::dto::{ETag, Timestamp};
 
 use super::buckets;
 use super::error::{Result, error, if_present, is_missing};
-use super::lifecycle::{self, Candidate};
+use super::lifecycle::Candidate;
 use super::location::Location;
 use super::record::{Content, Headers, Record, XATTR};
 use crate::accounts::User;
@@ -105,12 +105,7 @@ impl Object {
     }
 
     pub(super) fn candidate<'a>(&'a self, key: &'a str) -> Candidate<'a> {
-        Candidate {
-            key,
-            size: self.len(),
-            arrived: lifecycle::arrival(&self.metadata),
-            tags: &self.headers.tags,
-        }
+        Candidate::new(key, &self.metadata, &self.headers.tags)
     }
 
     pub(super) fn etag(&self) -> ETag {

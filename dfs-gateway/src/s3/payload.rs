@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use super::checksum::{Algorithm, Claims, Digests, Hasher};
 use super::error::{Error, Result, ensure, error};
 use super::guard::header;
+use super::location::MARKER_WITH_DATA;
 use super::service::Call;
 use crate::transfer::{self, ReceiveError};
 
@@ -56,17 +57,16 @@ pub(super) struct Payload {
 }
 
 impl Payload {
-    pub(super) fn new(call: &Call<'_>, body: Option<StreamingBlob>) -> Result<Payload> {
+    pub(super) fn new(call: &Call, body: Option<StreamingBlob>) -> Result<Payload> {
         let body = body.unwrap_or_else(|| s3s::Body::empty().into());
         let len = body.remaining_length().exact();
         let len =
             len.ok_or_else(|| error!(MissingContentLength, "the header Content-Length is required"))? as u64;
         call.check_size(len)?;
         // Otherwise the framing would be stored as data.
-        let is_framed = header(&call.headers, "x-amz-content-sha256")
-            .is_some_and(|kind| kind.starts_with("STREAMING-"))
-            || header(&call.headers, "x-amz-decoded-content-length")
-                .is_some_and(|text| text.parse() != Ok(len));
+        let get = |name| header(&call.headers, name);
+        let is_framed = get("x-amz-content-sha256").is_some_and(|kind| kind.starts_with("STREAMING-"))
+            || get("x-amz-decoded-content-length").is_some_and(|text| text.parse() != Ok(len));
         ensure!(
             !is_framed || call.trailers.is_some(),
             InvalidRequest,
@@ -78,18 +78,13 @@ impl Payload {
 
     /// Wraps the file of a form, whose length is not known in advance.
     pub(super) fn of_form(
-        call: &Call<'_>,
+        call: &Call,
         body: BoxStream<'static, Result<Bytes>>,
         sizes: RangeInclusive<u64>,
     ) -> Result<Payload> {
-        let len = call.service.gateway.config.max_file_size.min(*sizes.end());
-        Ok(Payload {
-            body,
-            len,
-            least: Some(*sizes.start()),
-            claims: Claims::of(&call.headers)?,
-            trailers: None,
-        })
+        let (least, len) =
+            (Some(*sizes.start()), call.service.gateway.config.max_file_size.min(*sizes.end()));
+        Ok(Payload { body, len, least, claims: Claims::of(&call.headers)?, trailers: None })
     }
 
     pub(super) fn stated_len(&self) -> Option<u64> {
@@ -119,11 +114,7 @@ impl Payload {
     pub(super) async fn expect_empty(self) -> Result<Digests> {
         let mut pieces = self.body.try_filter(|piece| std::future::ready(!piece.is_empty()));
         let is_empty = self.least.unwrap_or(self.len) == 0 && pieces.try_next().await?.is_none();
-        ensure!(
-            is_empty,
-            InvalidArgument,
-            "a key that ends with a slash is a directory, and cannot have data"
-        );
+        ensure!(is_empty, InvalidArgument, "{MARKER_WITH_DATA}");
         let digests = Hasher::new(self.claims.algorithm).finish();
         self.claims.verify(&digests, self.trailers.and_then(|trailers| trailers.take()))?;
         Ok(digests)

@@ -11,8 +11,8 @@ use dfs_proto::ids::Ino;
 use s3s::{S3ErrorCode, dto};
 use serde::{Deserialize, Serialize};
 
-use super::error::{Error, Result, ensure, error};
-use super::guard::Query;
+use super::access::Request;
+use super::error::{Error, Result, bail, ensure, error};
 use super::object::Object;
 use super::policy::{self, Policy};
 use super::service::{Call, Service};
@@ -78,12 +78,8 @@ async fn publisher(service: &Service, bucket: &str, publication: &Publication) -
 }
 
 /// Decides an anonymous request, and returns the user as which it runs.
-pub(super) async fn admit(
-    service: &Service,
-    operation: &str,
-    (bucket, key): (&str, &str),
-    query: &Query,
-) -> Result<(Arc<User>, Visitor)> {
+pub(super) async fn admit(service: &Service, request: Request<'_>) -> Result<(Arc<User>, Visitor)> {
+    let Request { operation, bucket, key, query, .. } = request;
     let reads = matches!(operation, "GetObject" | "HeadObject");
     let lists = matches!(operation, "ListObjects" | "ListObjectsV2" | "HeadBucket");
     if !reads && !lists && operation != "GetBucketLocation" {
@@ -112,18 +108,16 @@ pub(super) async fn admit(
     };
     // No symlink leads out of the bucket, or out of the prefix that the policy names.
     let fs = owner.fs.beneath(1 + depth.ok_or_else(denied)?);
-    ensure!(
-        !query.0.iter().any(|(name, _)| name.starts_with("response-")),
-        InvalidRequest,
-        "response-* parameters need a signed request"
-    );
+    if query.0.iter().any(|(name, _)| name.starts_with("response-")) {
+        bail!(InvalidRequest, "response-* parameters need a signed request");
+    }
     // With an ID of their own, visitors do not use up the owner's request slots.
     let account = Account { id: format!("{}.public", owner.account.id), ..owner.account.clone() };
     Ok((Arc::new(User { account, fs }), visitor))
 }
 
 /// Opens an object for `GetObject` or `HeadObject`. The ACL is that of the opened inode, so no replacement can slip in.
-pub(super) async fn open(call: &Call<'_>, key: &str) -> Result<Object> {
+pub(super) async fn open(call: &Call, key: &str) -> Result<Object> {
     let opened = Object::open(&call.user, &call.bucket, key).await;
     let Some(visitor) = call.visitor else { return opened };
     let is_allowed = match &opened {
@@ -140,7 +134,7 @@ pub(super) async fn open(call: &Call<'_>, key: &str) -> Result<Object> {
 }
 
 /// Fails unless the administrator lets the account publish.
-pub(super) fn check_allowed(call: &Call<'_>) -> Result<()> {
+pub(super) fn check_allowed(call: &Call) -> Result<()> {
     let Account { name, allow_public, .. } = &call.user.account;
     ensure!(
         *allow_public,
@@ -152,39 +146,29 @@ pub(super) fn check_allowed(call: &Call<'_>) -> Result<()> {
 
 /// Gives the request's bucket its public name if necessary, and opens it further.
 pub(super) async fn publish(
-    call: &Call<'_>,
+    call: &Call,
     is_blocked: fn(Block) -> bool,
     change: impl Fn(&mut Publication),
 ) -> Result<()> {
     check_allowed(call)?;
     let (store, bucket, ino) = (&call.service.settings, &call.bucket, settings::owned_dir(call).await?.ino());
-    ensure!(
-        !store.get(bucket, ino).await?.block.is_some_and(is_blocked),
-        AccessDenied,
-        "the public access block of the bucket {bucket} forbids this"
-    );
+    if store.get(bucket, ino).await?.block.is_some_and(is_blocked) {
+        bail!(AccessDenied, "the public access block of the bucket {bucket} forbids this");
+    }
     let (records, owner) = (store.records::<Publication>(bucket), call.user.account.owner());
     for _ in 0..ATTEMPTS_MAX {
         let (version, old) = (records.version(PUBLICATION).await?, store.publication(bucket).await?);
         let mut new = match old.as_deref() {
             Some(old) if old.owner == owner && old.ino == ino => old.clone(),
-            Some(old) if publisher(call.service, bucket, old).await?.is_some() => {
-                return Err(error!(
-                    BucketAlreadyExists,
-                    "another account has made a bucket named {bucket} public; use that account, or a bucket with another name"
-                ));
-            }
+            Some(old) if publisher(&call.service, bucket, old).await?.is_some() => bail!(
+                BucketAlreadyExists,
+                "another account has made a bucket named {bucket} public; use that account, or a bucket with another name"
+            ),
             _ => {
                 // The settings' record counts against the account's limit, and takes this one with it when it is deleted.
                 store.update(&call.user, (bucket, ino), |_| {}).await?;
-                Publication {
-                    owner: owner.clone(),
-                    ino,
-                    has_acl: false,
-                    has_object_acls: false,
-                    acl_key: None,
-                    policy: None,
-                }
+                let (owner, acl_key, policy) = (owner.clone(), None, None);
+                Publication { owner, ino, has_acl: false, has_object_acls: false, acl_key, policy }
             }
         };
         change(&mut new);
@@ -196,7 +180,7 @@ pub(super) async fn publish(
 }
 
 /// Takes back a part of the public access to the request's bucket. The account need not be allowed to publish.
-pub(super) async fn withdraw(call: &Call<'_>, change: impl Fn(&mut Publication)) -> Result<()> {
+pub(super) async fn withdraw(call: &Call, change: impl Fn(&mut Publication)) -> Result<()> {
     let ino = settings::owned_dir(call).await?.ino();
     let records = call.service.settings.records::<Publication>(&call.bucket);
     for _ in 0..ATTEMPTS_MAX {
@@ -213,56 +197,37 @@ pub(super) async fn withdraw(call: &Call<'_>, change: impl Fn(&mut Publication))
 }
 
 /// Returns the publication of the request's bucket.
-pub(super) async fn read(call: &Call<'_>) -> Result<Option<Arc<Publication>>> {
+pub(super) async fn read(call: &Call) -> Result<Option<Arc<Publication>>> {
     let ino = settings::readable_dir(call).await?.ino();
     Ok(call.service.settings.publication(&call.bucket).await?.filter(|found| found.ino == ino))
 }
 
-pub(super) async fn get_policy(
-    call: &Call<'_>,
-    _: dto::GetBucketPolicyInput,
-) -> Result<dto::GetBucketPolicyOutput> {
+pub(super) async fn get_policy(call: &Call) -> Result<dto::GetBucketPolicyOutput> {
     let policy = read(call).await?.and_then(|publication| Some(publication.policy.as_ref()?.text.clone()));
     ensure!(policy.is_some(), NoSuchBucketPolicy, "the bucket {} has no policy", call.bucket);
     Ok(dto::GetBucketPolicyOutput { policy })
 }
 
-pub(super) async fn put_policy(
-    call: &Call<'_>,
-    input: dto::PutBucketPolicyInput,
-) -> Result<dto::PutBucketPolicyOutput> {
+pub(super) async fn put_policy(call: &Call, input: dto::PutBucketPolicyInput) -> Result<()> {
     let policy = Policy::parse(&input.bucket, input.policy)?;
     if policy.is_public() {
-        publish(call, |block| block.new_policy, |publication| publication.policy = Some(policy.clone()))
-            .await?;
+        publish(call, |block| block.new_policy, |publication| publication.policy = Some(policy.clone())).await
     } else {
-        withdraw(call, |publication| publication.policy = None).await?;
+        delete_policy(call).await
     }
-    Ok(dto::PutBucketPolicyOutput::default())
 }
 
-pub(super) async fn delete_policy(
-    call: &Call<'_>,
-    _: dto::DeleteBucketPolicyInput,
-) -> Result<dto::DeleteBucketPolicyOutput> {
-    withdraw(call, |publication| publication.policy = None).await?;
-    Ok(dto::DeleteBucketPolicyOutput::default())
+pub(super) async fn delete_policy(call: &Call) -> Result<()> {
+    withdraw(call, |publication| publication.policy = None).await
 }
 
-pub(super) async fn status(
-    call: &Call<'_>,
-    _: dto::GetBucketPolicyStatusInput,
-) -> Result<dto::GetBucketPolicyStatusOutput> {
+pub(super) async fn status(call: &Call) -> Result<dto::GetBucketPolicyStatusOutput> {
     let is_public = read(call).await?.is_some_and(|found| found.has_acl || found.policy.is_some());
-    Ok(dto::GetBucketPolicyStatusOutput {
-        policy_status: Some(dto::PolicyStatus { is_public: Some(is_public) }),
-    })
+    let policy_status = Some(dto::PolicyStatus { is_public: Some(is_public) });
+    Ok(dto::GetBucketPolicyStatusOutput { policy_status })
 }
 
-pub(super) async fn get_block(
-    call: &Call<'_>,
-    _: dto::GetPublicAccessBlockInput,
-) -> Result<dto::GetPublicAccessBlockOutput> {
+pub(super) async fn get_block(call: &Call) -> Result<dto::GetPublicAccessBlockOutput> {
     let block = settings::read(call).await?.block.ok_or_else(|| {
         let message = format!("the bucket {} has no public access block", call.bucket);
         Error::custom("NoSuchPublicAccessBlockConfiguration", StatusCode::NOT_FOUND, message)
@@ -276,10 +241,7 @@ pub(super) async fn get_block(
     Ok(dto::GetPublicAccessBlockOutput { public_access_block_configuration: Some(configuration) })
 }
 
-pub(super) async fn put_block(
-    call: &Call<'_>,
-    _: dto::PutPublicAccessBlockInput,
-) -> Result<dto::PutPublicAccessBlockOutput> {
+pub(super) async fn put_block(call: &Call) -> Result<()> {
     let given: dto::PublicAccessBlockConfiguration = document::of_request(call)?;
     let block = Block {
         new_acls: given.block_public_acls == Some(true),
@@ -287,16 +249,11 @@ pub(super) async fn put_block(
         acls: given.ignore_public_acls == Some(true),
         policy: given.restrict_public_buckets == Some(true),
     };
-    settings::change(call, |settings| settings.block = Some(block)).await?;
-    Ok(dto::PutPublicAccessBlockOutput::default())
+    settings::change(call, |settings| settings.block = Some(block)).await
 }
 
-pub(super) async fn delete_block(
-    call: &Call<'_>,
-    _: dto::DeletePublicAccessBlockInput,
-) -> Result<dto::DeletePublicAccessBlockOutput> {
-    settings::change(call, |settings| settings.block = None).await?;
-    Ok(dto::DeletePublicAccessBlockOutput::default())
+pub(super) async fn delete_block(call: &Call) -> Result<()> {
+    settings::change(call, |settings| settings.block = None).await
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use s3s::S3Response;
 use s3s::dto::{self, StorageClass, StreamingBlob};
 
 use super::checksum::{Checksum, with_checksum};
-use super::error::{Error, Result, error};
+use super::error::{Error, Result, bail, error};
 use super::guard::header;
 use super::list::page_size;
 use super::multipart::part_number;
@@ -25,16 +25,13 @@ use super::{lifecycle, public};
 use crate::conditions::{self, Outcome};
 use crate::transfer;
 
-pub(super) async fn get(
-    call: &Call<'_>,
-    input: dto::GetObjectInput,
-) -> Result<S3Response<dto::GetObjectOutput>> {
+pub(super) async fn get(call: &Call, input: dto::GetObjectInput) -> Result<S3Response<dto::GetObjectOutput>> {
     let object = public::open(call, &input.key).await?;
     let (range, headers) = describe(call, &input.key, &object, input.range, input.part_number).await?;
     let mut output = dto::GetObjectOutput::default();
     if let Some(file) = object.file {
         let len = range.end - range.start;
-        let mut pieces = Box::pin(transfer::send(file, range, Some(object.metadata)));
+        let mut pieces = Box::pin(transfer::send(file, range, object.metadata));
         // Until the headers are sent, a failure can still be reported as an S3 error.
         let first = pieces.try_next().await?.unwrap_or_default();
         output.body = Some(StreamingBlob::from(if first.len() as u64 == len {
@@ -47,7 +44,7 @@ pub(super) async fn get(
 }
 
 pub(super) async fn head(
-    call: &Call<'_>,
+    call: &Call,
     input: dto::HeadObjectInput,
 ) -> Result<S3Response<dto::HeadObjectOutput>> {
     let object = public::open(call, &input.key).await?;
@@ -56,7 +53,7 @@ pub(super) async fn head(
 }
 
 pub(super) async fn attributes(
-    call: &Call<'_>,
+    call: &Call,
     input: dto::GetObjectAttributesInput,
 ) -> Result<dto::GetObjectAttributesOutput> {
     let object = Object::open(&call.user, &input.bucket, &input.key).await?;
@@ -88,10 +85,8 @@ pub(super) async fn attributes(
 /// Removes the quotes that `s3s` puts around the ETag of `GetObjectAttributes`. S3 has none there.
 pub(super) fn unquote_etag(document: &mut s3s::Body) {
     if let Some(bytes) = document.bytes() {
-        *document = String::from_utf8_lossy(&bytes)
-            .replace("<ETag>\"", "<ETag>")
-            .replace("\"</ETag>", "</ETag>")
-            .into();
+        let text = String::from_utf8_lossy(&bytes);
+        *document = text.replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>").into();
     }
 }
 
@@ -108,10 +103,8 @@ async fn list_parts(
     let found = parts::read(object, multipart, first..first + usize::from(max), true).await?;
     let describe = |(PartInfo { range, checksum }, number): (PartInfo, i32)| {
         let size = Some(signed(range.end - range.start));
-        with_checksum!(
-            dto::ObjectPart { part_number: Some(number), size, ..Default::default() },
-            checksum.as_ref()
-        )
+        let output = dto::ObjectPart { part_number: Some(number), size, ..Default::default() };
+        with_checksum!(output, checksum.as_ref())
     };
     let page: Vec<_> = found.into_iter().zip(marker.saturating_add(1)..=i32::MAX).map(describe).collect();
     let last = page.last().and_then(|part| part.part_number);
@@ -133,7 +126,7 @@ fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
 
 /// Returns the bytes to send and the headers of the response.
 async fn describe(
-    call: &Call<'_>,
+    call: &Call,
     key: &str,
     object: &Object,
     range: Option<dto::Range>,
@@ -156,14 +149,18 @@ async fn describe(
         header(&call.headers, "x-amz-checksum-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("ENABLED"));
     let mut part_checksum = None;
     let selected = match (range, part) {
-        (Some(_), Some(_)) => return Err(error!(InvalidRequest, "Range and partNumber exclude each other")),
-        (Some(range), None) => {
-            Some(range.check(len).ok().filter(|range| !range.is_empty()).ok_or_else(|| {
-                let mut headers = HeaderMap::new();
-                set(&mut headers, CONTENT_RANGE, format!("bytes */{len}"));
-                error!(InvalidRange, "the range is outside the object, which has {len} bytes")
-                    .with_headers(headers)
-            })?)
+        (Some(_), Some(_)) => bail!(InvalidRequest, "Range and partNumber exclude each other"),
+        (Some(range), None)
+            if let Ok(range) = range.check(len)
+                && !range.is_empty() =>
+        {
+            Some(range)
+        }
+        (Some(_), None) => {
+            let mut headers = HeaderMap::new();
+            set(&mut headers, CONTENT_RANGE, format!("bytes */{len}"));
+            let error = error!(InvalidRange, "the range is outside the object, which has {len} bytes");
+            return Err(error.with_headers(headers));
         }
         (None, Some(part)) => {
             let found = find_part(object, part_number(part)?, wants_checksum).await?;
@@ -190,7 +187,7 @@ async fn describe(
     Ok((range, headers))
 }
 
-fn check_conditions(call: &Call<'_>, object: &Object, response: &HeaderMap) -> Result<()> {
+fn check_conditions(call: &Call, object: &Object, response: &HeaderMap) -> Result<()> {
     match conditions::evaluate(&call.headers, "", object.etag().value(), object.modified()) {
         Outcome::Passed => Ok(()),
         Outcome::Failed => {
@@ -205,7 +202,7 @@ fn check_conditions(call: &Call<'_>, object: &Object, response: &HeaderMap) -> R
 }
 
 /// Applies the `response-*` parameters.
-fn override_headers(call: &Call<'_>, headers: &mut HeaderMap) -> Result<()> {
+fn override_headers(call: &Call, headers: &mut HeaderMap) -> Result<()> {
     for (parameter, value) in &call.query.0 {
         let wanted = parameter.strip_prefix("response-");
         if let Some(name) = CONTENT_HEADERS.into_iter().find(|name| Some(name.as_str()) == wanted) {

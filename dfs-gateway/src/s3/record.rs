@@ -15,7 +15,7 @@ use s3s::dto::ETag;
 use serde::{Deserialize, Serialize};
 
 use super::checksum::{Checksum, Digests, Hasher};
-use super::error::{Result, ensure};
+use super::error::{Result, bail, ensure};
 use super::guard::header;
 use super::{acl, tagging};
 use crate::transfer;
@@ -186,17 +186,12 @@ impl Headers {
         });
         let (tags, is_public) = (tagging::of_request(request)?, acl::of_request(request)?);
         let headers = Headers { content, metadata: metadata.collect(), tags, is_public, acl_mac: None };
-        ensure!(
-            headers.metadata.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
-                <= METADATA_MAX,
-            MetadataTooLarge,
-            "the user metadata exceeds {METADATA_MAX} bytes"
-        );
-        ensure!(
-            headers.content.iter().flatten().map(String::len).sum::<usize>() <= CONTENT_HEADERS_MAX,
-            MetadataTooLarge,
-            "the content headers exceed {CONTENT_HEADERS_MAX} bytes"
-        );
+        let len: usize = headers.metadata.iter().map(|(name, value)| name.len() + value.len()).sum();
+        ensure!(len <= METADATA_MAX, MetadataTooLarge, "the user metadata exceeds {METADATA_MAX} bytes");
+        let len: usize = headers.content.iter().flatten().map(String::len).sum();
+        if len > CONTENT_HEADERS_MAX {
+            bail!(MetadataTooLarge, "the content headers exceed {CONTENT_HEADERS_MAX} bytes");
+        }
         Ok(headers)
     }
 

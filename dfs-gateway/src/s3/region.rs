@@ -13,7 +13,7 @@ use ring::digest::{SHA256, digest};
 use ring::hmac;
 
 use super::body::{CHUNK_LINE_MAX, SIGNED_CHUNK_MAX};
-use super::error::{Error, Result, WRONG_SIGNATURE, ensure, error};
+use super::error::{Error, Result, WRONG_SIGNATURE, bail, ensure, error};
 use super::guard::{Query, V4, header};
 use super::payload::incomplete;
 use crate::secret;
@@ -74,11 +74,8 @@ struct Signer {
 
 impl Signer {
     fn new(credential: Credential<'_>, time: &str, secret: &str) -> Signer {
-        Signer {
-            key: credential.signing_key(secret),
-            context: format!("{time}\n{}", credential.scope()),
-            last: String::new(),
-        }
+        let context = format!("{time}\n{}", credential.scope());
+        Signer { key: credential.signing_key(secret), context, last: String::new() }
     }
 
     fn sign(&mut self, kind: &str, hashes: &str) -> &str {
@@ -128,20 +125,15 @@ pub(super) fn translate(
     credential: Credential<'_>,
     secret: &str,
 ) -> Result<Translation> {
-    ensure!(
-        signature.time.get(..8) == Some(credential.date),
-        SignatureDoesNotMatch,
-        "the credential has another date than the request"
-    );
+    let is_same_date = signature.time.get(..8) == Some(credential.date);
+    ensure!(is_same_date, SignatureDoesNotMatch, "the credential has another date than the request");
     let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
     let path = encode(&percent_decode_str(head.uri.path()).collect::<Vec<_>>()).replace("%2F", "/");
     let mut client = Signer::new(credential, &signature.time, secret);
     // Some clients sign the path as they send it.
     let is_valid = [&path, head.uri.path()].into_iter().any(|path| {
-        secret::equal(
-            client.sign("", &request_hash(head, path, &query, signature)).as_bytes(),
-            signature.signature.as_bytes(),
-        )
+        let expected = client.sign("", &request_hash(head, path, &query, signature));
+        secret::equal(expected.as_bytes(), signature.signature.as_bytes())
     });
     if !is_valid {
         return Err(mismatch());
@@ -170,11 +162,8 @@ pub(super) fn translate(
 
 impl Translation {
     fn replace(&mut self, kind: &str, hashes: &str, given: &str) -> Result<&str> {
-        ensure!(
-            secret::equal(self.client.sign(kind, hashes).as_bytes(), given.as_bytes()),
-            SignatureDoesNotMatch,
-            "a chunk has a wrong signature"
-        );
+        let is_valid = secret::equal(self.client.sign(kind, hashes).as_bytes(), given.as_bytes());
+        ensure!(is_valid, SignatureDoesNotMatch, "a chunk has a wrong signature");
         Ok(self.substitute.sign(kind, hashes))
     }
 
@@ -197,12 +186,12 @@ impl Translation {
         let fields = line.trim_end().split_once(";chunk-signature=");
         let fields =
             fields.and_then(|(size, signature)| Some((u64::from_str_radix(size, 16).ok()?, signature)));
-        let (size, signature) = fields.filter(|(size, _)| *size <= SIGNED_CHUNK_MAX).ok_or_else(|| {
-            error!(
+        let Some((size @ ..=SIGNED_CHUNK_MAX, signature)) = fields else {
+            bail!(
                 InvalidRequest,
                 "a chunk's header is malformed, or the chunk exceeds {SIGNED_CHUNK_MAX} bytes"
-            )
-        })?;
+            );
+        };
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         // The last chunk has no line break after its data.
         let data = reader.take(if size == 0 { 0 } else { size + 2 }).await?;
@@ -213,30 +202,22 @@ impl Translation {
 
     async fn trailer(&mut self, reader: &mut Reader) -> Result<String> {
         while reader.fill().await? {
-            ensure!(
-                reader.buffer.len() <= TRAILER_MAX,
-                InvalidRequest,
-                "the trailer exceeds {TRAILER_MAX} bytes"
-            );
+            if reader.buffer.len() > TRAILER_MAX {
+                bail!(InvalidRequest, "the trailer exceeds {TRAILER_MAX} bytes");
+            }
         }
         let text = String::from_utf8_lossy(&reader.buffer);
-        let (signatures, mut fields): (Vec<_>, Vec<_>) = text
-            .lines()
-            .map(str::trim)
-            .filter(|line| !line.is_empty())
-            .partition(|line| line.starts_with(TRAILER_SIGNATURE));
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+        let (signatures, mut fields): (Vec<_>, Vec<_>) =
+            lines.partition(|line| line.starts_with(TRAILER_SIGNATURE));
         if fields.is_empty() {
             return Ok("\r\n".to_owned());
         }
         fields.sort_unstable();
-        let (fields, given) = (
-            fields.join("\n") + "\n",
-            signatures.first().map_or("", |line| &line[TRAILER_SIGNATURE.len()..]),
-        );
-        Ok(format!(
-            "{fields}{TRAILER_SIGNATURE}{}\r\n\r\n",
-            self.replace("-TRAILER", &sha256(&fields), given.trim())?
-        ))
+        let fields = fields.join("\n") + "\n";
+        let given = signatures.first().map_or("", |line| &line[TRAILER_SIGNATURE.len()..]);
+        let signature = self.replace("-TRAILER", &sha256(&fields), given.trim())?;
+        Ok(format!("{fields}{TRAILER_SIGNATURE}{signature}\r\n\r\n"))
     }
 }
 

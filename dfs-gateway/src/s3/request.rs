@@ -12,7 +12,7 @@ use dfs_proto::trace::carry;
 use s3s::service::S3Service;
 
 use super::cors::{self, CrossOrigin};
-use super::error::{self, Result, ensure, error};
+use super::error::{self, Result, bail, error};
 use super::guard::{self, Signature};
 use super::host::{Domain, Target};
 use super::keep_alive::KeepAlive;
@@ -58,26 +58,24 @@ pub(super) async fn handle(State(handler): State<Arc<Handler>>, request: Request
     };
 
     let settings = progress.settings.get();
+    let (is_success, headers) = (response.status().is_success(), response.headers_mut());
     if let Some((request, target)) = cross_origin {
+        let store = &handler.service.settings;
         let allowed = match settings {
             Some(settings) => request.allowed_by(settings),
-            None => {
-                request.allowed_by_name(&handler.service.settings, &target.bucket).await.unwrap_or_default()
-            }
+            None => request.allowed_by_name(store, &target.bucket).await.unwrap_or_default(),
         };
-        response.headers_mut().extend(allowed.unwrap_or_default());
+        headers.extend(allowed.unwrap_or_default());
     }
     if settings.is_none_or(|settings| settings.cors.is_some()) {
-        cors::vary(response.headers_mut());
+        cors::vary(headers);
     }
-    response
-        .headers_mut()
-        .insert("x-amz-request-id", id.try_into().expect("hexadecimal digits are a valid value"));
-    response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    headers.insert("x-amz-request-id", id.try_into().expect("hexadecimal digits are a valid value"));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     // hyper sends `100 Continue` only when a body is read. After a response without one, botocore misreads the next
     // response on the same connection.
-    if awaits_continue && (is_empty || !response.status().is_success()) {
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    if awaits_continue && (is_empty || !is_success) {
+        headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
@@ -107,11 +105,9 @@ impl Handler {
         if form::is_form(&head) {
             let target =
                 target().ok_or_else(|| error!(InvalidBucketName, "a form must be sent to a bucket"))?;
-            ensure!(
-                !target.has_key,
-                MethodNotAllowed,
-                "a form must be sent to its bucket, with the key in a field"
-            );
+            if target.has_key {
+                bail!(MethodNotAllowed, "a form must be sent to its bucket, with the key in a field");
+            }
             return Box::pin(form::upload(&self.service, head, &target.bucket, body)).await;
         }
         self.call_s3s(head, body).await

@@ -6,9 +6,8 @@ use axum::http::HeaderMap;
 use dfs_client::fs::Filesystem;
 use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders, dto};
 
-use super::access::Admission;
 use super::document::Document;
-use super::error::{Result, ensure};
+use super::error::{Result, bail};
 use super::expiry::ChangedRules;
 use super::guard::Query;
 use super::public::{self, Visitor};
@@ -20,6 +19,7 @@ use super::{
 use crate::accounts::{KeyScope, User};
 use crate::gateway::Gateway;
 use crate::server::Peer;
+use crate::staging::Staging;
 
 #[derive(Debug)]
 pub(super) struct Service {
@@ -30,8 +30,9 @@ pub(super) struct Service {
 }
 
 /// An admitted request, without the input that `s3s` has parsed.
-pub(super) struct Call<'a> {
-    pub(super) service: &'a Service,
+#[derive(Clone)]
+pub(super) struct Call {
+    pub(super) service: Arc<Service>,
     pub(super) user: Arc<User>,
     pub(super) scope: KeyScope,
     /// Present if the request is anonymous.
@@ -52,16 +53,21 @@ pub(super) struct Call<'a> {
     pub(super) deleting: OnceLock<Filesystem>,
 }
 
-impl<'a> Call<'a> {
-    /// Returns the context for work that no request has asked for.
-    pub(super) fn internal(service: &'a Service, user: Arc<User>, bucket: &str) -> Call<'a> {
+impl Call {
+    /// Returns a context without any details of a request, as background work has it.
+    pub(super) fn new(
+        service: &Arc<Service>,
+        user: Arc<User>,
+        bucket: &str,
+        settings: Arc<Settings>,
+    ) -> Call {
         Call {
-            service,
+            service: Arc::clone(service),
             user,
             scope: KeyScope::default(),
             visitor: None,
             bucket: bucket.to_owned(),
-            settings: Arc::default(),
+            settings,
             query: Query::default(),
             headers: HeaderMap::new(),
             document: Document::default(),
@@ -72,6 +78,24 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Returns the call that the access check has admitted, with the rest of its request, and the input.
+    fn split<T>(mut request: S3Request<T>) -> (Call, T) {
+        let admitted: Call = request.extensions.remove().expect("the access check has admitted the request");
+        let call = Call {
+            query: request.extensions.remove().unwrap_or_default(),
+            document: request.extensions.remove().unwrap_or_default(),
+            headers: request.headers,
+            trailers: request.trailing_headers,
+            region: request.extensions.remove().map(|Region(name)| name).filter(|name| !name.is_empty()),
+            ..admitted
+        };
+        (call, request.input)
+    }
+
+    pub(super) fn staging(&self) -> &Staging {
+        &self.service.gateway.staging
+    }
+
     /// Returns the user's handle for removals. Clients delete a tree in many requests of one kind, over lasting connections.
     pub(super) fn deleting(&self) -> &Filesystem {
         let source = (self.peer.as_ref().map(|peer| peer.addr), self.query.get("delete").is_some());
@@ -79,137 +103,120 @@ impl<'a> Call<'a> {
     }
 
     /// Returns a context for removals along one branch of the tree. All of them use one [walking](Filesystem::walking) handle.
-    pub(super) fn walking(&self) -> Call<'a> {
+    pub(super) fn walking(&self) -> Call {
         let user = Arc::new(User { account: self.user.account.clone(), fs: self.deleting().walking() });
-        Call { deleting: user.fs.clone().into(), ..Call::internal(self.service, user, &self.bucket) }
+        let deleting = user.fs.clone().into();
+        Call { deleting, ..Call::new(&self.service, user, &self.bucket, Arc::default()) }
     }
 
     /// Enforces `--max-file-size`.
     pub(super) fn check_size(&self, size: u64) -> Result<()> {
         let limit = self.service.gateway.config.max_file_size;
-        ensure!(
-            size <= limit,
-            EntityTooLarge,
-            "{size} bytes exceed this gateway's limit of {limit} for an object"
-        );
+        if size > limit {
+            bail!(EntityTooLarge, "{size} bytes exceed this gateway's limit of {limit} for an object");
+        }
         Ok(())
     }
 }
 
-impl Service {
-    pub(super) fn new(gateway: Arc<Gateway>) -> Service {
-        Service {
-            settings: Store::new(&gateway.cluster.state),
-            changed_rules: ChangedRules::default(),
-            gateway,
-            locks: dirs::Locks::default(),
-        }
-    }
+pub(super) struct Operations;
 
-    fn split<T>(&self, mut request: S3Request<T>) -> (Call<'_>, T) {
-        let admission: Admission =
-            request.extensions.remove().expect("the access check has admitted the request");
-        let call = Call {
-            query: request.extensions.remove().unwrap_or_default(),
-            document: request.extensions.remove().unwrap_or_default(),
-            trailers: request.trailing_headers,
-            region: request.extensions.remove().map(|Region(name)| name).filter(|name| !name.is_empty()),
-            ..admission.into_call(self, request.headers)
-        };
-        (call, request.input)
-    }
+/// Runs an operation whose response has no contents.
+async fn empty<Output: Default>(operation: impl Future<Output = Result<()>>) -> Result<Output> {
+    operation.await.map(|()| Output::default())
 }
 
-pub(super) struct Operations(pub(super) Arc<Service>);
-
+/// Implements each operation as a future of its output, given the names for the call and the input.
 macro_rules! operations {
-    ($($method:ident($input:ident) -> $output:ident = $run:path;)+) => {
+    (|$call:ident, $parsed:ident| $($method:ident($input:ident) -> $output:ident = $run:expr;)+) => {
         #[async_trait::async_trait]
         impl S3 for Operations {
             async fn get_object(&self, request: S3Request<dto::GetObjectInput>) -> S3Result<S3Response<dto::GetObjectOutput>> {
-                let (call, input) = self.0.split(request);
+                let (call, input) = Call::split(request);
                 Ok(read::get(&call, input).await?)
             }
 
             async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> S3Result<S3Response<dto::HeadObjectOutput>> {
-                let (call, input) = self.0.split(request);
+                let (call, input) = Call::split(request);
                 Ok(read::head(&call, input).await?)
             }
 
             $(async fn $method(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
-                let (call, input) = self.0.split(request);
-                Ok(S3Response::new($run(&call, input).await?))
+                #[allow(unused_variables, reason = "many operations need no input")]
+                let (ref $call, $parsed) = Call::split(request);
+                Ok(S3Response::new($run.await?))
             })+
         }
     };
 }
 
 operations! {
-    list_buckets(ListBucketsInput) -> ListBucketsOutput = buckets::list;
-    create_bucket(CreateBucketInput) -> CreateBucketOutput = buckets::create;
-    head_bucket(HeadBucketInput) -> HeadBucketOutput = buckets::head;
-    get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput = buckets::location;
-    delete_bucket(DeleteBucketInput) -> DeleteBucketOutput = buckets::delete;
-    list_objects(ListObjectsInput) -> ListObjectsOutput = list::v1;
-    list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::v2;
-    get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput = read::attributes;
-    put_object(PutObjectInput) -> PutObjectOutput = write::put;
-    copy_object(CopyObjectInput) -> CopyObjectOutput = copy::object;
-    delete_object(DeleteObjectInput) -> DeleteObjectOutput = delete::one;
-    delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput = delete::many;
-    create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput = multipart::create;
-    upload_part(UploadPartInput) -> UploadPartOutput = multipart::put_part;
-    upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput = copy::part;
-    list_parts(ListPartsInput) -> ListPartsOutput = multipart::list_parts;
-    list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput = multipart::list_uploads;
-    abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput = multipart::abort;
-    complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput = complete::complete;
-    list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput = list::versions;
-    get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput = tagging::get;
-    put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput = tagging::put;
-    delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput = tagging::delete;
-    get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput = tagging::get_of_bucket;
-    put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput = tagging::put_of_bucket;
-    delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput = tagging::delete_of_bucket;
-    get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput = cors::get;
-    put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput = cors::put;
-    delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput = cors::delete;
-    get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput = lifecycle::get;
-    put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput = lifecycle::put;
-    delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput = lifecycle::delete;
-    get_object_acl(GetObjectAclInput) -> GetObjectAclOutput = acl::get;
-    put_object_acl(PutObjectAclInput) -> PutObjectAclOutput = acl::put;
-    get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput = acl::get_of_bucket;
-    put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput = acl::put_of_bucket;
-    get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = public::get_policy;
-    put_bucket_policy(PutBucketPolicyInput) -> PutBucketPolicyOutput = public::put_policy;
-    delete_bucket_policy(DeleteBucketPolicyInput) -> DeleteBucketPolicyOutput = public::delete_policy;
-    get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput = public::status;
-    get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput = public::get_block;
-    put_public_access_block(PutPublicAccessBlockInput) -> PutPublicAccessBlockOutput = public::put_block;
-    delete_public_access_block(DeletePublicAccessBlockInput) -> DeletePublicAccessBlockOutput = public::delete_block;
-    get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput = unset::empty;
-    get_bucket_accelerate_configuration(GetBucketAccelerateConfigurationInput) -> GetBucketAccelerateConfigurationOutput = unset::empty;
-    get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput = unset::empty;
-    get_bucket_notification_configuration(GetBucketNotificationConfigurationInput) -> GetBucketNotificationConfigurationOutput = unset::empty;
-    list_bucket_analytics_configurations(ListBucketAnalyticsConfigurationsInput) -> ListBucketAnalyticsConfigurationsOutput = unset::empty;
-    list_bucket_intelligent_tiering_configurations(ListBucketIntelligentTieringConfigurationsInput) -> ListBucketIntelligentTieringConfigurationsOutput = unset::empty;
-    list_bucket_inventory_configurations(ListBucketInventoryConfigurationsInput) -> ListBucketInventoryConfigurationsOutput = unset::empty;
-    list_bucket_metrics_configurations(ListBucketMetricsConfigurationsInput) -> ListBucketMetricsConfigurationsOutput = unset::empty;
-    delete_bucket_encryption(DeleteBucketEncryptionInput) -> DeleteBucketEncryptionOutput = unset::empty;
-    delete_bucket_ownership_controls(DeleteBucketOwnershipControlsInput) -> DeleteBucketOwnershipControlsOutput = unset::empty;
-    delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput = unset::empty;
-    delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput = unset::empty;
-    get_bucket_analytics_configuration(GetBucketAnalyticsConfigurationInput) -> GetBucketAnalyticsConfigurationOutput = unset::configuration;
-    get_bucket_intelligent_tiering_configuration(GetBucketIntelligentTieringConfigurationInput) -> GetBucketIntelligentTieringConfigurationOutput = unset::configuration;
-    get_bucket_inventory_configuration(GetBucketInventoryConfigurationInput) -> GetBucketInventoryConfigurationOutput = unset::configuration;
-    get_bucket_metrics_configuration(GetBucketMetricsConfigurationInput) -> GetBucketMetricsConfigurationOutput = unset::configuration;
-    get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput = unset::encryption;
-    get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput = unset::ownership;
-    get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput = unset::replication;
-    get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput = unset::payment;
-    get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput = unset::website;
-    get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput = unset::object_lock;
-    get_object_retention(GetObjectRetentionInput) -> GetObjectRetentionOutput = unset::retention;
-    get_object_legal_hold(GetObjectLegalHoldInput) -> GetObjectLegalHoldOutput = unset::legal_hold;
+    |call, input|
+    list_buckets(ListBucketsInput) -> ListBucketsOutput = buckets::list(call, input);
+    create_bucket(CreateBucketInput) -> CreateBucketOutput = buckets::create(call, input);
+    head_bucket(HeadBucketInput) -> HeadBucketOutput = buckets::head(call);
+    get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput = buckets::location(call);
+    delete_bucket(DeleteBucketInput) -> DeleteBucketOutput = empty(buckets::delete(call));
+    list_objects(ListObjectsInput) -> ListObjectsOutput = list::v1(call, input);
+    list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::v2(call, input);
+    get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput = read::attributes(call, input);
+    put_object(PutObjectInput) -> PutObjectOutput = write::put(call, input);
+    copy_object(CopyObjectInput) -> CopyObjectOutput = copy::object(call, input);
+    delete_object(DeleteObjectInput) -> DeleteObjectOutput = empty(delete::one(call, input));
+    delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput = delete::many(call);
+    create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput = multipart::create(call, input);
+    upload_part(UploadPartInput) -> UploadPartOutput = multipart::put_part(call, input);
+    upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput = copy::part(call, input);
+    list_parts(ListPartsInput) -> ListPartsOutput = multipart::list_parts(call, input);
+    list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput = multipart::list_uploads(call, input);
+    abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput = empty(multipart::abort(call, input));
+    complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput = complete::complete(call, input);
+    list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput = list::versions(call, input);
+    get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput = tagging::get(call, &input.key);
+    put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput = empty(tagging::put(call, &input.key));
+    delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput = empty(tagging::delete(call, &input.key));
+    get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput = tagging::get_of_bucket(call);
+    put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput = empty(tagging::put_of_bucket(call));
+    delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput = empty(tagging::delete_of_bucket(call));
+    get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput = cors::get(call);
+    put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput = empty(cors::put(call));
+    delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput = empty(cors::delete(call));
+    get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput = lifecycle::get(call);
+    put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput = empty(lifecycle::put(call, input));
+    delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput = empty(lifecycle::delete(call));
+    get_object_acl(GetObjectAclInput) -> GetObjectAclOutput = acl::get(call, input);
+    put_object_acl(PutObjectAclInput) -> PutObjectAclOutput = empty(acl::put(call, input));
+    get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput = acl::get_of_bucket(call);
+    put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput = empty(acl::put_of_bucket(call, input));
+    get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = public::get_policy(call);
+    put_bucket_policy(PutBucketPolicyInput) -> PutBucketPolicyOutput = empty(public::put_policy(call, input));
+    delete_bucket_policy(DeleteBucketPolicyInput) -> DeleteBucketPolicyOutput = empty(public::delete_policy(call));
+    get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput = public::status(call);
+    get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput = public::get_block(call);
+    put_public_access_block(PutPublicAccessBlockInput) -> PutPublicAccessBlockOutput = empty(public::put_block(call));
+    delete_public_access_block(DeletePublicAccessBlockInput) -> DeletePublicAccessBlockOutput = empty(public::delete_block(call));
+    get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput = empty(unset::check(call));
+    get_bucket_accelerate_configuration(GetBucketAccelerateConfigurationInput) -> GetBucketAccelerateConfigurationOutput = empty(unset::check(call));
+    get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput = empty(unset::check(call));
+    get_bucket_notification_configuration(GetBucketNotificationConfigurationInput) -> GetBucketNotificationConfigurationOutput = empty(unset::check(call));
+    list_bucket_analytics_configurations(ListBucketAnalyticsConfigurationsInput) -> ListBucketAnalyticsConfigurationsOutput = empty(unset::check(call));
+    list_bucket_intelligent_tiering_configurations(ListBucketIntelligentTieringConfigurationsInput) -> ListBucketIntelligentTieringConfigurationsOutput = empty(unset::check(call));
+    list_bucket_inventory_configurations(ListBucketInventoryConfigurationsInput) -> ListBucketInventoryConfigurationsOutput = empty(unset::check(call));
+    list_bucket_metrics_configurations(ListBucketMetricsConfigurationsInput) -> ListBucketMetricsConfigurationsOutput = empty(unset::check(call));
+    delete_bucket_encryption(DeleteBucketEncryptionInput) -> DeleteBucketEncryptionOutput = empty(unset::check(call));
+    delete_bucket_ownership_controls(DeleteBucketOwnershipControlsInput) -> DeleteBucketOwnershipControlsOutput = empty(unset::check(call));
+    delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput = empty(unset::check(call));
+    delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput = empty(unset::check(call));
+    get_bucket_analytics_configuration(GetBucketAnalyticsConfigurationInput) -> GetBucketAnalyticsConfigurationOutput = unset::configuration(call);
+    get_bucket_intelligent_tiering_configuration(GetBucketIntelligentTieringConfigurationInput) -> GetBucketIntelligentTieringConfigurationOutput = unset::configuration(call);
+    get_bucket_inventory_configuration(GetBucketInventoryConfigurationInput) -> GetBucketInventoryConfigurationOutput = unset::configuration(call);
+    get_bucket_metrics_configuration(GetBucketMetricsConfigurationInput) -> GetBucketMetricsConfigurationOutput = unset::configuration(call);
+    get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput = unset::not_found(call, "ServerSideEncryptionConfigurationNotFoundError", "server-side encryption");
+    get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput = unset::not_found(call, "OwnershipControlsNotFoundError", "ownership controls");
+    get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput = unset::not_found(call, "ReplicationConfigurationNotFoundError", "replication rules");
+    get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput = unset::payment(call);
+    get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput = unset::not_found(call, "NoSuchWebsiteConfiguration", "website");
+    get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput = unset::not_found(call, "ObjectLockConfigurationNotFoundError", "object lock");
+    get_object_retention(GetObjectRetentionInput) -> GetObjectRetentionOutput = unset::no_lock(call, &input.key);
+    get_object_legal_hold(GetObjectLegalHoldInput) -> GetObjectLegalHoldOutput = unset::no_lock(call, &input.key);
 }

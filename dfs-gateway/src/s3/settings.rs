@@ -56,11 +56,8 @@ pub(super) struct Xml<T>(pub(super) T);
 impl<T: xml::Serialize> Xml<T> {
     /// Enforces [`DOCUMENT_MAX`].
     pub(super) fn new(document: T) -> Result<Xml<T>> {
-        ensure!(
-            to_xml(&document).is_some_and(|text| text.len() <= DOCUMENT_MAX),
-            MaxMessageLengthExceeded,
-            "the configuration exceeds {DOCUMENT_MAX} bytes"
-        );
+        let fits = to_xml(&document).is_some_and(|text| text.len() <= DOCUMENT_MAX);
+        ensure!(fits, MaxMessageLengthExceeded, "the configuration exceeds {DOCUMENT_MAX} bytes");
         Ok(Xml(document))
     }
 }
@@ -219,7 +216,7 @@ pub(super) fn contended(bucket: &str) -> Error {
 }
 
 /// Returns the directory of the request's bucket, if the account may change its settings.
-pub(super) async fn owned_dir(call: &Call<'_>) -> Result<Metadata> {
+pub(super) async fn owned_dir(call: &Call) -> Result<Metadata> {
     let (dir, uid) = (buckets::check(&call.user, &call.bucket).await?, call.user.account.uid);
     ensure!(
         uid == 0 || uid == dir.uid(),
@@ -232,19 +229,19 @@ pub(super) async fn owned_dir(call: &Call<'_>) -> Result<Metadata> {
 }
 
 /// Returns the directory of the request's bucket, if the account may see its settings.
-pub(super) async fn readable_dir(call: &Call<'_>) -> Result<Metadata> {
+pub(super) async fn readable_dir(call: &Call) -> Result<Metadata> {
     let dir = buckets::check(&call.user, &call.bucket).await?;
     call.user.fs.access(buckets::path(&call.bucket), 1).await?;
     Ok(dir)
 }
 
 /// Returns the settings of the request's bucket.
-pub(super) async fn read(call: &Call<'_>) -> Result<Arc<Settings>> {
+pub(super) async fn read(call: &Call) -> Result<Arc<Settings>> {
     call.service.settings.get(&call.bucket, readable_dir(call).await?.ino()).await
 }
 
 /// Changes the settings of the request's bucket.
-pub(super) async fn change(call: &Call<'_>, change: impl Fn(&mut Settings)) -> Result<()> {
+pub(super) async fn change(call: &Call, change: impl Fn(&mut Settings)) -> Result<()> {
     call.service.settings.update(&call.user, (&call.bucket, owned_dir(call).await?.ino()), change).await
 }
 

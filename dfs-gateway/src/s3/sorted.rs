@@ -76,7 +76,7 @@ pub(super) fn if_visible<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
 }
 
 /// A position in a directory, with the entries that were fetched and not yet returned.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Reader {
     dir: String,
     range: KeyRange,
@@ -93,14 +93,7 @@ impl Reader {
     pub(super) fn new(dir: String, from: &str, prefix: &str, delimiter: &str) -> Reader {
         let (prefix, delimiter, xattr) = (prefix.into(), delimiter.into(), Some(XATTR.to_owned()));
         let range = KeyRange { prefix, delimiter, xattr, ..KeyRange::default() };
-        Reader {
-            dir,
-            range,
-            fetched: VecDeque::new(),
-            next: Some(from.into()),
-            has_sought: false,
-            has_symlinks: false,
-        }
+        Reader { dir, range, next: Some(from.into()), ..Reader::default() }
     }
 
     /// Returns the next entry that can be a key. The caller expects to need `wanted` more.

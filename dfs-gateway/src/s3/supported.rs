@@ -2,7 +2,7 @@
 
 use super::access::Request;
 use super::checksum::Algorithm;
-use super::error::{Result, ensure};
+use super::error::{Result, bail, ensure};
 
 /// The parameters that select another operation, in S3 or in other servers.
 pub(super) const SUBRESOURCES: &[&str] = &[
@@ -59,14 +59,21 @@ pub(super) const SUBRESOURCES: &[&str] = &[
 const STORAGE_CLASSES: [&str; 6] =
     ["STANDARD", "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"];
 
+/// The families of `x-amz-` headers that ask for an unsupported guarantee.
+const REFUSED_PREFIXES: [&str; 6] = [
+    "server-side-encryption",
+    "copy-source-server-side-encryption",
+    "object-lock-",
+    "grant-",
+    "if-",
+    "rename-",
+];
+
 pub(super) fn check(request: Request<'_>) -> Result<()> {
     let operation = request.operation;
     for (name, value) in &request.query.0 {
-        ensure!(
-            accepts_parameter(request, name, value),
-            NotImplemented,
-            "the parameter {name:?} is not supported for {operation}"
-        );
+        let is_accepted = accepts_parameter(request, name, value);
+        ensure!(is_accepted, NotImplemented, "the parameter {name:?} is not supported for {operation}");
         if name == "versionId" {
             check_version(Some(value))?;
         }
@@ -84,11 +91,9 @@ pub(super) fn check(request: Request<'_>) -> Result<()> {
 
 /// Accepts the version that every object of an unversioned bucket has.
 pub(super) fn check_version(version: Option<&str>) -> Result<()> {
-    ensure!(
-        version.is_none_or(|version| version == "null"),
-        NotImplemented,
-        "object versions are not supported"
-    );
+    if version.is_some_and(|version| version != "null") {
+        bail!(NotImplemented, "object versions are not supported");
+    }
     Ok(())
 }
 
@@ -130,15 +135,6 @@ fn accepts_header(request: Request<'_>, name: &str, value: &str) -> bool {
         "object-lock-legal-hold" => value.eq_ignore_ascii_case("OFF"),
         "write-offset-bytes" => false,
         _ if name.starts_with("checksum-") => Algorithm::of_header(&format!("x-amz-{name}")).is_some(),
-        _ => ![
-            "server-side-encryption",
-            "copy-source-server-side-encryption",
-            "object-lock-",
-            "grant-",
-            "if-",
-            "rename-",
-        ]
-        .iter()
-        .any(|prefix| name.starts_with(prefix)),
+        _ => !REFUSED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)),
     }
 }

@@ -24,17 +24,13 @@ const USE_V4: &str = "presign it with version 4. For boto3, pass Config(signatur
 /// Refuses a presigned URL whose holder could make it do more than was signed.
 fn check_presigned(query: &Query, target: Option<Target>) -> Result<()> {
     // The holder of a URL for a listing can change or remove its prefix.
-    ensure!(
-        target.is_some_and(|target| target.has_key),
-        AccessDenied,
-        "a URL with signature version 2 must name an object; {USE_V4}"
-    );
+    let names_object = target.is_some_and(|target| target.has_key);
+    ensure!(names_object, AccessDenied, "a URL with signature version 2 must name an object; {USE_V4}");
     for (name, _) in &query.0 {
+        let is_content_header = |name: &str| CONTENT_HEADERS.iter().any(|known| known.as_str() == name);
         let is_covered = COVERED.split(' ').any(|covered| covered == name)
             || name.to_ascii_lowercase().starts_with("x-amz-")
-            || name
-                .strip_prefix("response-")
-                .is_some_and(|name| CONTENT_HEADERS.iter().any(|known| known.as_str() == name));
+            || name.strip_prefix("response-").is_some_and(is_content_header);
         ensure!(
             is_covered,
             AccessDenied,
@@ -67,15 +63,8 @@ pub(super) async fn translate(service: &Service, domain: Option<&Domain>, head: 
         let headers: Vec<_> = headers
             .filter_map(|(name, value)| Some((name.as_str(), str::from_utf8(value.as_bytes()).ok()?)))
             .collect();
-        let (method, path) = (head.method.as_str(), head.uri.path());
-        let text = create_string_to_sign(
-            Mode::HeaderAuth,
-            method,
-            path,
-            Some(&query.0),
-            &headers,
-            bucket.as_deref(),
-        );
+        let (method, path, bucket) = (head.method.as_str(), head.uri.path(), bucket.as_deref());
+        let text = create_string_to_sign(Mode::HeaderAuth, method, path, Some(&query.0), &headers, bucket);
         calculate_signature(&key.secret, &text)
     };
     let is_signed = |head: &Parts| secret::equal(sign(head).as_bytes(), given.as_bytes());

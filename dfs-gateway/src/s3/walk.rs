@@ -19,7 +19,6 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The parameters of a listing.
 #[derive(Debug)]
 pub(super) struct Selection<'a> {
-    pub(super) bucket: &'a str,
     pub(super) prefix: &'a str,
     /// Empty for none.
     pub(super) delimiter: &'a str,
@@ -52,7 +51,7 @@ struct Frame {
 }
 
 struct Walk<'a> {
-    call: &'a Call<'a>,
+    call: &'a Call,
     fs: Filesystem,
     /// Its field `after` advances with the page.
     selection: Selection<'a>,
@@ -61,8 +60,8 @@ struct Walk<'a> {
     page: Page,
 }
 
-pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Page> {
-    let (bucket, prefix, deadline) = (selection.bucket, selection.prefix, Instant::now() + PAGE_TIME_MAX);
+pub(super) async fn page(call: &Call, selection: Selection<'_>) -> Result<Page> {
+    let (bucket, prefix, deadline) = (&call.bucket, selection.prefix, Instant::now() + PAGE_TIME_MAX);
     let (key, name_prefix) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
     let fs = call.user.fs.walking();
     let top = if key.is_empty() {
@@ -149,7 +148,7 @@ impl Walk<'_> {
         }
         let rest = self.selection.after.strip_prefix(&key).unwrap_or_default();
         let from = rest.split_inclusive('/').next().unwrap_or_default();
-        let dir = format!("/{}/{key}", self.selection.bucket);
+        let dir = format!("/{}/{key}", self.call.bucket);
         let mut reader = Reader::new(dir, from, name_prefix, self.selection.delimiter);
         if matches!(entry.kind, Kind::Marker) && name_prefix.is_empty() {
             self.add(key.clone(), entry.clone());
@@ -186,7 +185,7 @@ impl Walk<'_> {
 
     /// Returns whether a symlink leads to a directory on its own path.
     async fn is_loop(&self, key: &str, target: &Metadata) -> fs::Result<bool> {
-        let path = format!("/{}/{key}", self.selection.bucket);
+        let path = format!("/{}/{key}", self.call.bucket);
         for dir in Path::new(&path).ancestors().skip(1) {
             if if_visible(self.fs.metadata(dir).await)?.is_some_and(|dir| dir.ino() == target.ino()) {
                 return Ok(true);

@@ -18,7 +18,7 @@ use crate::{clock, conditions, transfer};
 /// The mode of a new file, before the umask or a default ACL applies.
 const MODE: u32 = 0o666;
 
-pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectInput) -> Result<dto::PutObjectOutput> {
+pub(super) async fn put(call: &Call, input: dto::PutObjectInput) -> Result<dto::PutObjectOutput> {
     let location = Location::new(&input.bucket, &input.key)?;
     let (headers, payload) = (Headers::of_request(&call.headers)?, Payload::new(call, input.body)?);
     let Stored { content, etag, expiration } = store(call, &location, payload, headers).await?;
@@ -41,7 +41,7 @@ pub(super) struct Stored {
 
 /// Makes a payload the object at a location.
 pub(super) async fn store(
-    call: &Call<'_>,
+    call: &Call,
     location: &Location<'_>,
     payload: Payload,
     headers: Headers,
@@ -61,16 +61,14 @@ pub(super) async fn store(
         None => draft.file.metadata().await?.len(),
     };
     let published = draft.publish(size, content.clone(), headers).await?;
-    let expiration = lifecycle::header(
-        call,
-        Candidate { key: location.key, size, arrived: lifecycle::arrival(&published), tags: &tags },
-    );
+    let expiration =
+        lifecycle::header(call, Candidate { size, ..Candidate::new(location.key, &published, &tags) });
     Ok(Stored { etag: content.etag(&published), content, expiration })
 }
 
 /// Changes the tags or the ACL of an object in place. `change` also gets its inode number.
 pub(super) async fn change_headers(
-    call: &Call<'_>,
+    call: &Call,
     key: &str,
     change: impl FnOnce(&mut Headers, u64),
 ) -> Result<()> {
@@ -88,18 +86,16 @@ pub(super) async fn change_headers(
 }
 
 /// Creates a directory marker, and returns its entity tag.
-pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers: Headers) -> Result<ETag> {
-    ensure!(
-        ["if-match", "if-none-match"].iter().all(|name| header(&call.headers, *name).is_none()),
-        NotImplemented,
-        "conditional writes of directory markers are not supported"
-    );
+pub(super) async fn put_marker(call: &Call, location: &Location<'_>, headers: Headers) -> Result<ETag> {
+    let is_unconditional =
+        ["if-match", "if-none-match"].iter().all(|name| header(&call.headers, *name).is_none());
+    ensure!(is_unconditional, NotImplemented, "conditional writes of directory markers are not supported");
     dirs::put_marker(call, location, headers).await?;
     Ok(ETag::Strong(hex::encode(Content::empty().md5.unwrap_or_default())))
 }
 
 /// Finds the failures that would otherwise show only after all data has been written.
-pub(super) async fn check_early(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
+pub(super) async fn check_early(call: &Call, location: &Location<'_>) -> Result<()> {
     buckets::check(&call.user, location.bucket).await?;
     let must_be_new = header(&call.headers, "if-none-match").is_some();
     if must_be_new && call.user.fs.metadata(location.path()).await.is_ok_and(|found| found.is_file()) {
@@ -113,17 +109,14 @@ fn exists(location: &Location<'_>) -> Error {
 }
 
 /// Translates `If-Match` and `If-None-Match` into a condition that the master decides.
-async fn condition(call: &Call<'_>, location: &Location<'_>) -> Result<Condition> {
+async fn condition(call: &Call, location: &Location<'_>) -> Result<Condition> {
     match (header(&call.headers, "if-match"), header(&call.headers, "if-none-match")) {
         (None, None) => Ok(Condition::Any),
         (None, Some(_)) => Ok(Condition::Absent),
         (Some(tags), None) => {
             let object = Object::open(&call.user, location.bucket, location.key).await?;
-            ensure!(
-                conditions::matches(tags, object.etag().value()),
-                PreconditionFailed,
-                "the object has another ETag"
-            );
+            let is_expected = conditions::matches(tags, object.etag().value());
+            ensure!(is_expected, PreconditionFailed, "the object has another ETag");
             Ok(Condition::Unchanged(object.metadata))
         }
         (Some(_), Some(_)) => Err(error!(NotImplemented, "If-Match cannot be combined with If-None-Match")),
@@ -144,7 +137,7 @@ pub(super) fn recorded(
 
 /// An object that is being written. Dropping it leaves nothing behind.
 pub(super) struct Draft<'a> {
-    call: &'a Call<'a>,
+    call: &'a Call,
     location: &'a Location<'a>,
     condition: Condition,
     pub(super) file: File,
@@ -152,37 +145,31 @@ pub(super) struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     /// Fails unless the user may write the key.
-    pub(super) async fn new(call: &'a Call<'a>, location: &'a Location<'a>) -> Result<Draft<'a>> {
+    pub(super) async fn new(call: &'a Call, location: &'a Location<'a>) -> Result<Draft<'a>> {
         Draft::on(&call.user.fs, call, location).await
     }
 
     /// Like [`Draft::new`], with another handle of the user.
-    pub(super) async fn on(
-        fs: &Filesystem,
-        call: &'a Call<'a>,
-        location: &'a Location<'a>,
-    ) -> Result<Draft<'a>> {
+    pub(super) async fn on(fs: &Filesystem, call: &'a Call, location: &'a Location<'a>) -> Result<Draft<'a>> {
         let (mut condition, mut handle, mut is_outside) =
             (condition(call, location).await?, fs.beneath(1), false);
         for _ in 0..dirs::ATTEMPTS_MAX {
-            match handle.create_atomic(location.path(), MODE).await {
+            let error = match handle.create_atomic(location.path(), MODE).await {
                 Ok(file) => return Ok(Draft { call, location, condition, file }),
+                Err(error) => error,
+            };
+            match error.errno() {
                 // Outside the bucket, a file can be created and not replaced.
-                Err(error)
-                    if error.errno() == libc::EACCES
-                        && !is_outside
-                        && dirs::leads_out(call, location).await =>
-                {
+                libc::EACCES if !is_outside && dirs::leads_out(call, location).await => {
                     if fs.metadata(location.path()).await.is_ok() {
                         return Err(dirs::outside(location));
                     }
                     (condition, handle, is_outside) = (Condition::Absent, fs.clone(), true);
                 }
                 // The nearest directory was pruned just now.
-                Err(error) if error.errno() == libc::ENOENT => {}
-                Err(error)
-                    if error.errno() == libc::EISDIR && dirs::make_room(call, location.path()).await => {}
-                Err(error) => {
+                libc::ENOENT => {}
+                libc::EISDIR if dirs::make_room(call, location.path()).await => {}
+                _ => {
                     buckets::check(&call.user, location.bucket).await?;
                     return Err(error.into());
                 }

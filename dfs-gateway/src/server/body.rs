@@ -37,7 +37,12 @@ pub(super) struct Received {
 
 impl Received {
     pub(super) fn new(body: Incoming, connection: Arc<Connection>, awaits_continue: bool) -> Received {
-        Received { body: Some(body), stall: Stall::new(&connection.may_pause), connection, awaits_continue }
+        Received {
+            body: Some(body),
+            stall: Stall::new(&connection.peer.may_pause),
+            connection,
+            awaits_continue,
+        }
     }
 }
 
@@ -83,14 +88,8 @@ impl Drop for Received {
 
 /// A response body.
 pub(super) struct Sent {
-    body: axum::body::Body,
-    exchange: Exchange,
-}
-
-impl Sent {
-    pub(super) fn new(body: axum::body::Body, exchange: Exchange) -> Sent {
-        Sent { body, exchange }
-    }
+    pub(super) body: axum::body::Body,
+    pub(super) exchange: Exchange,
 }
 
 impl Body for Sent {
@@ -101,7 +100,7 @@ impl Body for Sent {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let connection = &self.exchange.connection;
         if let Some(Err(error)) = &frame {
-            log::warn!("aborted a response to {}: {error}", connection.addr);
+            log::warn!("aborted a response to {}: {error}", connection.peer.addr);
         }
         connection.traffic().sent.add(data_len(frame.as_ref()) as u64);
         Poll::Ready(frame)

@@ -30,12 +30,24 @@ pub(crate) struct Peer {
     /// The address to which it connected.
     pub(crate) local: SocketAddr,
     pub(crate) is_tls: bool,
-    may_pause: MayPause,
+    pub(super) may_pause: MayPause,
     slot: Arc<OnceLock<OwnedSemaphorePermit>>,
-    bases: Arc<parking_lot::Mutex<Vec<Basis>>>,
+    /// The records from which the connection's current request has its rights.
+    pub(super) bases: Arc<parking_lot::Mutex<Vec<Basis>>>,
 }
 
 impl Peer {
+    pub(super) fn new(addr: SocketAddr, local: SocketAddr, is_tls: bool) -> Peer {
+        Peer {
+            addr,
+            local,
+            is_tls,
+            may_pause: MayPause::default(),
+            slot: Arc::default(),
+            bases: Arc::default(),
+        }
+    }
+
     /// Lets the client pause this request's transfer for hours. Only for authenticated requests, which count against
     /// their account's limit.
     pub(crate) fn allow_pauses(&self) {
@@ -58,12 +70,8 @@ pub(super) struct Connection {
     pub(super) interface: Interface,
     pub(super) routes: Router,
     pub(super) activity: Arc<Activity>,
-    pub(super) addr: SocketAddr,
-    pub(super) local: SocketAddr,
-    pub(super) is_tls: bool,
-    pub(super) may_pause: MayPause,
-    /// The records from which the current request has its rights.
-    pub(super) bases: Arc<parking_lot::Mutex<Vec<Basis>>>,
+    /// Each request gets a copy with a slot of its own.
+    pub(super) peer: Peer,
 }
 
 /// A request in progress. It protects its connection from eviction.
@@ -75,7 +83,7 @@ pub(super) struct Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         self.connection.activity.end_request();
-        self.connection.bases.lock().clear();
+        self.peer.bases.lock().clear();
     }
 }
 
@@ -89,15 +97,8 @@ impl Connection {
         request: Request<Incoming>,
     ) -> Result<Response<Sent>, Infallible> {
         self.activity.begin_request();
-        self.may_pause.set(false);
-        let peer = Peer {
-            addr: self.addr,
-            local: self.local,
-            is_tls: self.is_tls,
-            may_pause: self.may_pause.clone(),
-            slot: Arc::default(),
-            bases: Arc::clone(&self.bases),
-        };
+        self.peer.may_pause.set(false);
+        let peer = Peer { slot: Arc::default(), ..self.peer.clone() };
         let exchange = Exchange { connection: Arc::clone(&self), peer };
         let (start, method) = (Instant::now(), request.method().clone());
         let awaits_continue = request.headers().contains_key(EXPECT);
@@ -109,7 +110,7 @@ impl Connection {
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         self.traffic().record(&method, response.status(), start.elapsed());
         // Without the URL, which can hold a token.
-        log::debug!("{} {method} from {}: {}", self.interface.name(), self.addr, response.status());
-        Ok(response.map(|body| Sent::new(body, exchange)))
+        log::debug!("{} {method} from {}: {}", self.interface.name(), self.peer.addr, response.status());
+        Ok(response.map(|body| Sent { body, exchange }))
     }
 }

@@ -46,14 +46,11 @@ impl Tls {
     }
 
     fn follow(&self, files: &Files, contents: Contents) {
-        let (mut last, mut was_expired) = (Some(contents), false);
+        let (mut last, mut was_expired, cert) = (Some(contents), false, files.cert.display());
         loop {
             let is_expired = self.time_left().is_zero();
             if is_expired && !was_expired {
-                log::error!(
-                    "the certificate {} has expired, so clients refuse it; renew it",
-                    files.cert.display()
-                );
+                log::error!("the certificate {cert} has expired, so clients refuse it; renew it");
             }
             was_expired = is_expired;
             std::thread::sleep(RELOAD_EVERY);
@@ -65,7 +62,7 @@ impl Tls {
             match read.and_then(|contents| files.parse(&contents)) {
                 Ok(loaded) => {
                     *self.0.write() = loaded;
-                    log::info!("loaded the new certificate {}", files.cert.display());
+                    log::info!("loaded the new certificate {cert}");
                 }
                 Err(error) => log::warn!("keeping the previous certificate: {error:#}"),
             }

@@ -20,13 +20,13 @@ use dfs_client::fs::{File, Metadata};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use zip::result::ZipResult;
 use zip::write::{FullFileOptions, StreamWriter};
 use zip::{CompressionMethod, DateTime, ZipWriter};
 
 use super::download::disposition;
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::listing::unless_refused;
 use super::names::{WebPath, decode, encode};
 use super::scope::Scope;
@@ -35,7 +35,7 @@ use crate::{clock, transfer};
 /// The largest request that names a selection.
 pub(super) const SELECTION_MAX: usize = 2 << 20;
 /// An archive's index stays in memory until its end. This is the memory for the indexes of all archives.
-const MEMORY_MAX: usize = 256 << 20;
+pub(super) const MEMORY_MAX: usize = 256 << 20;
 /// The memory for one archive's index: about 200,000 entries.
 const ARCHIVE_MEMORY_MAX: usize = 128 << 20;
 /// The memory of an entry, besides the copies of its name.
@@ -50,19 +50,11 @@ const SMALL_FILE_MAX: u64 = 128 << 10;
 const LARGE_FILE: u64 = 0xFFFF_0000;
 const REPORT: &str = "NOT-INCLUDED.txt";
 
-/// The memory that is free for indexes, in bytes.
-#[derive(Debug)]
-pub(super) struct Memory(Arc<Semaphore>);
-
-impl Memory {
-    pub(super) fn new() -> Memory {
-        Memory(Arc::new(Semaphore::new(MEMORY_MAX)))
-    }
-
-    fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
-        let taken = Arc::clone(&self.0).try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX));
-        taken.map_err(|_| Error::unavailable("too many large archives are being downloaded; try again later"))
-    }
+/// Reserves memory for an index.
+fn reserve(scope: &Scope, bytes: usize) -> Result<OwnedSemaphorePermit> {
+    let (free, bytes) = (Arc::clone(&scope.web.archive_memory), u32::try_from(bytes).unwrap_or(u32::MAX));
+    let taken = free.try_acquire_many_owned(bytes);
+    taken.map_err(|_| Error::unavailable("too many large archives are being downloaded; try again later"))
 }
 
 #[derive(Debug, Deserialize)]
@@ -133,7 +125,7 @@ struct Plan {
 
 impl Plan {
     async fn new(scope: Scope, selection: &Selection) -> Result<Plan> {
-        let (top, memory) = (selection.path.to_path_buf(), scope.web.archives.take(0)?);
+        let (top, memory) = (selection.path.to_path_buf(), reserve(&scope, 0)?);
         let mut plan = Plan { scope, top, items: Vec::new(), omitted: Vec::new(), memory };
         let mut chosen = Vec::new();
         for name in selection.names.split('\0').filter(|name| !name.is_empty()) {
@@ -181,11 +173,9 @@ impl Plan {
         let cost = ENTRY_MEMORY + 3 * path.as_os_str().len();
         if self.memory.num_permits() + cost > ARCHIVE_MEMORY_MAX {
             let count = self.items.len();
-            return Err(Error::too_large(format!(
-                "an archive of more than {count} items is too large; select fewer"
-            )));
+            bail!(too_large, "an archive of more than {count} items is too large; select fewer");
         }
-        self.memory.merge(self.scope.web.archives.take(cost)?);
+        self.memory.merge(reserve(&self.scope, cost)?);
         self.items.push((path, is_dir));
         Ok(())
     }
@@ -196,13 +186,11 @@ impl Plan {
 struct Output(Arc<Mutex<Vec<u8>>>);
 
 impl Output {
-    fn take(&self, least: usize) -> Option<Bytes> {
-        let mut bytes = self.0.lock();
-        (bytes.len() >= least).then(|| std::mem::take(&mut *bytes).into())
-    }
-
     async fn send(&self, least: usize, pieces: &mpsc::Sender<Bytes>) -> io::Result<()> {
-        let Some(piece) = self.take(least) else { return Ok(()) };
+        let piece = match &mut *self.0.lock() {
+            bytes if bytes.len() >= least => std::mem::take(bytes).into(),
+            _ => return Ok(()),
+        };
         pieces.send(piece).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -235,7 +223,7 @@ impl Item {
             None => Item::Unreadable,
             Some((_, found)) if found.len() > SMALL_FILE_MAX => Item::Large,
             Some((file, found)) => {
-                let pieces = transfer::send(file, 0..found.len(), Some(found.clone())).try_collect().await?;
+                let pieces = transfer::send(file, 0..found.len(), found.clone()).try_collect().await?;
                 Item::Small(found, pieces)
             }
         })
@@ -274,7 +262,7 @@ impl Archive {
                 }
                 Item::Large if let Some((file, found)) = open(&plan.scope, &plan.top.join(path)).await? => {
                     self.zip.start_file(name, self.recipient.options(Some(&found))?)?;
-                    let mut data = std::pin::pin!(transfer::send(file, 0..found.len(), Some(found)));
+                    let mut data = std::pin::pin!(transfer::send(file, 0..found.len(), found));
                     while let Some(piece) = data.next().await {
                         self.zip.write_all(&piece?)?;
                         self.output.send(PIECE_MIN, &self.pieces).await?;

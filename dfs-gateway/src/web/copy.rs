@@ -7,19 +7,17 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use axum::Json;
 use axum::http::StatusCode;
-use axum::response::Response;
 use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, Metadata, PublishOptions, ReadDir};
 use dfs_proto::ids::Ino;
 use dfs_proto::trace::carry;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::error::{Error, Result};
-use super::names::{self, WebPath, encode};
-use super::progress::{Progress, Reporter};
+use super::edit::Move;
+use super::error::{Error, Result, bail};
+use super::names::{self, encode};
+use super::progress::Progress;
 use super::scope::Scope;
 use super::tree;
 use crate::state::if_exists;
@@ -32,22 +30,9 @@ const PIECE: u64 = 64 << 20;
 /// The most skipped entries that a response explains.
 const REPORTED_MAX: usize = 20;
 
-#[derive(Debug, Deserialize)]
-pub(super) struct Request {
-    from: WebPath,
-    to: WebPath,
-    /// If `to` exists, choose a free name instead of failing.
-    #[serde(default)]
-    keep_both: bool,
-}
-
-pub(super) async fn copy(scope: Scope, reporter: Reporter, Json(request): Json<Request>) -> Response {
-    reporter.run(|progress| copy_path(scope, request, progress)).await
-}
-
-async fn copy_path(
+pub(super) async fn copy(
     scope: Scope,
-    Request { from, to, keep_both }: Request,
+    Move { from, to, keep_both }: Move,
     progress: Progress,
 ) -> Result<Value> {
     let (fs, to_dir) = (scope.fs(), names::split(&to)?.0);
@@ -58,7 +43,7 @@ async fn copy_path(
         && is_live(&parent)
         && fs.path_of(parent.ino()).await?.starts_with(fs.path_of(found.ino()).await?)
     {
-        return Err(Error::invalid(format!("cannot copy {} into itself", from.display())));
+        bail!(invalid, "cannot copy {} into itself", from.display());
     }
     let mut target = to.to_path_buf();
     if if_exists(fs.symlink_metadata(&target).await)?.is_some() {
@@ -117,17 +102,12 @@ async fn copy_leaf(item: Item, progress: Progress) -> Result<()> {
     let Item { from, to, shown, found } = &item;
     let failed = |error| Error::at("copy", shown, &error);
     if found.is_symlink() {
-        to.fs
-            .symlink(from.fs.read_link(&from.name).await.map_err(failed)?, &to.name)
-            .await
-            .map_err(failed)?;
+        let target = from.fs.read_link(&from.name).await.map_err(failed)?;
+        to.fs.symlink(target, &to.name).await.map_err(failed)?;
     } else if found.is_file() {
         copy_file(&item, &progress).await?;
     } else {
-        return Err(Error::invalid(format!(
-            "cannot copy {}: it is a device, FIFO or socket",
-            shown.display()
-        )));
+        bail!(invalid, "cannot copy {}: it is a device, FIFO or socket", shown.display());
     }
     progress.advance(1, 0);
     Ok(())
@@ -195,11 +175,8 @@ impl Level {
         let failed = |error| Error::at("copy", &shown, &error);
         let from = tree::enter(&from.fs, &from.name, found.ino(), &shown).await?;
         let entries = from.read_dir("/").await.map_err(failed)?;
-        DirBuilder::new()
-            .mode(found.mode() & 0o1777 | 0o700)
-            .create(&to.fs, &to.name)
-            .await
-            .map_err(failed)?;
+        let mode = found.mode() & 0o1777 | 0o700;
+        DirBuilder::new().mode(mode).create(&to.fs, &to.name).await.map_err(failed)?;
         let ino = to.fs.symlink_metadata(&to.name).await.map_err(failed)?.ino();
         let to = tree::enter(&to.fs, &to.name, ino, &shown).await?;
         Ok(Level { from, to, ino, shown, found, entries })
@@ -233,9 +210,8 @@ impl TreeCopy {
             self.progress.check()?;
             let Some(entry) = level.entries.next_entry().await? else {
                 self.wait_for_files(0).await?;
-                self.unless_skipped(
-                    level.finish().await.map_err(|error| Error::at("copy", &level.shown, &error)),
-                )?;
+                let finished = level.finish().await.map_err(|error| Error::at("copy", &level.shown, &error));
+                self.unless_skipped(finished)?;
                 self.progress.advance(1, 0);
                 stack.pop();
                 continue;

@@ -5,8 +5,6 @@
 
 use std::path::{Path, PathBuf};
 
-use axum::Json;
-use axum::response::Response;
 use dfs_client::fs::{Filesystem, Metadata, ReadDir};
 use dfs_manage::restore::name_of;
 use dfs_proto::ids::Ino;
@@ -16,26 +14,22 @@ use dfs_proto::units::Timespec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::listing::unless_refused;
 use super::names::{self, At, WebPath, encode};
-use super::progress::{Progress, Reporter};
+use super::progress::Progress;
 use super::scope::Scope;
 use super::{trash, tree};
 use crate::secret;
 use crate::state::if_exists;
-
-/// Deletes a file, a symlink, or a folder with its contents. Ends at the first entry that cannot be deleted.
-pub(super) async fn delete(scope: Scope, reporter: Reporter, Json(At { path }): Json<At>) -> Response {
-    reporter.run(|progress| delete_path(scope, path, progress)).await
-}
 
 /// Returns a folder's retention and the master's time.
 async fn trash_of(scope: &Scope, dir: u64) -> Result<Option<TrashList>> {
     unless_refused(scope.call(&ListTrash { dir: Ino(dir), rest: Vec::new(), from: u64::MAX }).await)
 }
 
-async fn delete_path(scope: Scope, path: WebPath, progress: Progress) -> Result<Value> {
+/// Deletes a file, a symlink, or a folder with its contents. Ends at the first entry that cannot be deleted.
+pub(super) async fn delete(scope: Scope, At { path }: At, progress: Progress) -> Result<Value> {
     // No other request continues this one.
     let (fs, dir) = (&scope.fs().deleting(secret::token(), true), names::split(&path)?.0);
     let (found, parent) = (fs.symlink_metadata(&*path).await?, fs.metadata(dir).await?.ino());
@@ -49,8 +43,7 @@ async fn delete_path(scope: Scope, path: WebPath, progress: Progress) -> Result<
         fs.access(dir, 2 | 1).await?;
         let snapshots = scope.call(&ListSnapshots { dir: Ino(found.ino()), recursive: true, from: 0 }).await;
         if unless_refused(snapshots)?.is_some_and(|list| !list.snapshots.is_empty()) {
-            let message = format!("cannot delete {}: it has snapshots; delete those first", path.display());
-            return Err(Error::conflict(message));
+            bail!(conflict, "cannot delete {}: it has snapshots; delete those first", path.display());
         }
         deletion.progress.expect(tree::usage(fs, &path).await.unwrap_or_default().inodes, 0);
         deletion.remove_tree(fs, &path, found.clone(), is_kept).await?;
@@ -154,11 +147,11 @@ pub(super) struct Undo {
 }
 
 /// Restores the entries of one deletion into their folders. If the name was taken meanwhile, the item gets another.
-pub(super) async fn undo(scope: Scope, reporter: Reporter, Json(undo): Json<Undo>) -> Response {
-    reporter.run(|progress| restore(scope, undo, progress)).await
-}
-
-async fn restore(scope: Scope, Undo { path, since, until }: Undo, progress: Progress) -> Result<Value> {
+pub(super) async fn undo(
+    scope: Scope,
+    Undo { path, since, until }: Undo,
+    progress: Progress,
+) -> Result<Value> {
     let (fs, (dir, name)) = (scope.fs(), names::split(&path)?);
     let moved = || Error::not_found(format!("{} was moved or deleted; look in the trash", dir.display()));
     // The trash knows paths without symlinks.
@@ -166,9 +159,7 @@ async fn restore(scope: Scope, Undo { path, since, until }: Undo, progress: Prog
     let _turn = scope.web.trash_turns.acquire().await;
     let (mut items, truncated) = trash::fetch(&scope, &real).await?;
     if truncated && items.first().is_some_and(|oldest| oldest.entry.deleted >= since) {
-        let message =
-            format!("cannot restore more than {} items here; `dfs trash restore` can", trash::ITEMS_MAX);
-        return Err(Error::too_large(message));
+        bail!(too_large, "cannot restore more than {} items here; `dfs trash restore` can", trash::ITEMS_MAX);
     }
     items.retain(|item| {
         (item.entry.cause, item.entry.deleted_by) == (Cause::Deleted, scope.user.account.uid)

@@ -59,14 +59,12 @@ fn parse_range(header: &str, len: u64) -> Option<Range<u64>> {
 
 /// Evaluates a request's conditions. Returns whether the client's copy is current.
 pub(super) fn is_cached(request: &HeaderMap, tag: &str, modified: SystemTime) -> Result<bool> {
-    match conditions::evaluate(request, "", tag, modified) {
-        Outcome::Failed => Err(Error::new(
-            StatusCode::PRECONDITION_FAILED,
-            "changed",
-            "the file does not meet the request's conditions; it may have changed",
-        )),
-        outcome => Ok(outcome == Outcome::NotModified),
+    let outcome = conditions::evaluate(request, "", tag, modified);
+    if outcome == Outcome::Failed {
+        let message = "the file does not meet the request's conditions; it may have changed";
+        return Err(Error::new(StatusCode::PRECONDITION_FAILED, "changed", message));
     }
+    Ok(outcome == Outcome::NotModified)
 }
 
 #[derive(Debug, Deserialize)]
@@ -109,6 +107,6 @@ pub(super) async fn get(scope: Scope, Query(get): Query<Get>, request: HeaderMap
         (CONTENT_LENGTH, (range.end - range.start).to_string()),
         (ACCEPT_RANGES, "bytes".to_owned()),
     ]);
-    Ok((status, AppendHeaders(headers), Body::from_stream(transfer::send(file, range, Some(found))))
+    Ok((status, AppendHeaders(headers), Body::from_stream(transfer::send(file, range, found)))
         .into_response())
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Result, bail};
 use super::names::{self, WebPath, encode};
 use super::scope::Scope;
 use super::versions;
@@ -30,13 +30,14 @@ pub(super) async fn create_folder(
     Ok(Json(json!({ "id": scope.stat(&path).await?.ino(), "path": encode(path) })))
 }
 
+/// A request to move or to copy an entry.
 #[derive(Debug, Deserialize)]
 pub(super) struct Move {
-    from: WebPath,
-    to: WebPath,
+    pub(super) from: WebPath,
+    pub(super) to: WebPath,
     /// If `to` exists, choose a free name instead of failing.
     #[serde(default)]
-    keep_both: bool,
+    pub(super) keep_both: bool,
 }
 
 /// Renames or moves an entry, and never overwrites. With `keep_both`, a name that is taken is replaced by a free variant.
@@ -46,7 +47,7 @@ pub(super) async fn rename(
 ) -> Result<Json<Value>> {
     let (fs, from_dir, to_dir) = (scope.fs(), names::split(&from)?.0, names::split(&to)?.0);
     if to_dir.starts_with(&*from) {
-        return Err(Error::invalid(format!("cannot move {} into itself", from.display())));
+        bail!(invalid, "cannot move {} into itself", from.display());
     }
     let mut target = to.to_path_buf();
     if keep_both && if_exists(fs.symlink_metadata(&target).await)?.is_some() {

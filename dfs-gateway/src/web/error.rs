@@ -21,7 +21,15 @@ use crate::{accounts, shares, staging, state, tools};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
 
-const UNAVAILABLE: &str = "the storage cluster is unavailable; try again shortly";
+pub(super) const UNAVAILABLE: &str = "the storage cluster is unavailable; try again shortly";
+
+/// Returns from the function with an [`Error`], given the name of its constructor and a format string.
+macro_rules! bail {
+    ($constructor:ident, $($message:tt)+) => {
+        return Err($crate::web::error::Error::$constructor(format!($($message)+)))
+    };
+}
+pub(super) use bail;
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -63,6 +71,10 @@ impl Error {
     /// Returns a 503 error for a temporary failure, after which clients repeat the request.
     pub(super) fn unavailable(message: impl Display) -> Error {
         Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
+    }
+
+    pub(super) fn aborted(_: tokio::task::JoinError) -> Error {
+        Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", "the request failed unexpectedly")
     }
 
     pub(super) fn of_errno(errno: i32, message: impl Display) -> Error {

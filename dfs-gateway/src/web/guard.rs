@@ -80,9 +80,7 @@ pub(super) async fn guard(State(web): State<Arc<Web>>, mut request: Request, nex
         next.run(request).await
     } else if is_own {
         // As a task, a change runs to its end even if the client disconnects.
-        let failed =
-            |_| Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", "the request failed unexpectedly");
-        tokio::spawn(carry(next.run(request))).await.map_err(failed).into_response()
+        tokio::spawn(carry(next.run(request))).await.map_err(Error::aborted).into_response()
     } else {
         let message = format!(
             "the request's Origin header must be {}; behind a reverse proxy, the gateway needs --public-url",

@@ -14,7 +14,7 @@ use ring::hmac;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, UNAVAILABLE, bail};
 use super::guard::{self, Site};
 use super::names::{WebPath, encode};
 use super::scope::Scope;
@@ -30,29 +30,21 @@ const UNLOCKED_S: u64 = 86_400;
 
 /// Returns the error for every share link that does not work, so that a visitor learns nothing about its owner or target.
 pub(super) fn gone() -> Error {
-    Error::new(
-        StatusCode::NOT_FOUND,
-        "link-gone",
-        "this link has expired or was revoked, or its item was removed",
-    )
+    let message = "this link has expired or was revoked, or its item was removed";
+    Error::new(StatusCode::NOT_FOUND, "link-gone", message)
 }
 
 /// Replaces an error that could name a path above the shared item.
-pub(super) fn hide(error: Error) -> Error {
-    if error.is_outage() {
-        Error::unavailable("the storage cluster is unavailable; try again shortly")
-    } else {
-        gone()
-    }
+pub(super) fn hide(error: impl Into<Error>) -> Error {
+    if error.into().is_outage() { Error::unavailable(UNAVAILABLE) } else { gone() }
 }
 
 /// Returns a token's link, its owner, and its current item.
 pub(super) async fn open(web: &Web, token: &str) -> Result<(Stored, Arc<User>, Target)> {
     let stored = web.shares.find(token).await?.ok_or_else(gone)?;
-    let owner = web.gateway.cluster.accounts.owner(&stored.link.owner).await;
-    let owner = owner.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
-    let target = web.shares.locate(&owner, &stored).await;
-    let target = target.map_err(|error| hide(error.into()))?.ok_or_else(gone)?;
+    let owner =
+        web.gateway.cluster.accounts.owner(&stored.link.owner).await.map_err(hide)?.ok_or_else(gone)?;
+    let target = web.shares.locate(&owner, &stored).await.map_err(hide)?.ok_or_else(gone)?;
     Ok((stored, owner, target))
 }
 
@@ -163,7 +155,7 @@ pub(super) struct Revoke {
 
 pub(super) async fn revoke(scope: Scope, Query(Revoke { id }): Query<Revoke>) -> Result<Json<Value>> {
     if !scope.web.shares.revoke(&scope.user.account.owner(), &id).await? {
-        return Err(Error::not_found("you have no such link; it may have expired"));
+        bail!(not_found, "you have no such link; it may have expired");
     }
     Ok(Json(json!({})))
 }

@@ -13,14 +13,14 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use dfs_client::fs::{DirEntry, Metadata, ReadDir};
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{ListQuotas, ListTrash, Subject};
+use dfs_proto::protect::{ListQuotas, ListTrash, QuotaReport, Subject};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use unicode_normalization::UnicodeNormalization;
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::names::{At, WebPath, encode};
 use super::scope::Scope;
 use super::tree;
@@ -40,7 +40,7 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
 /// The most bytes in the paths of directories that wait to be searched.
 const SEARCH_QUEUE_MAX: usize = 4 << 20;
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct Entry {
     name: String,
     /// `file`, `folder` or `other`. A symlink has the kind of its target.
@@ -72,16 +72,7 @@ impl Entry {
         };
         let modified = found.and_then(|it| i64::try_from(transfer::nanos(it.modified()) / 1_000_000).ok());
         let version = found.filter(|found| found.is_file()).map(transfer::version_tag);
-        Entry {
-            name,
-            kind,
-            size,
-            items: None,
-            modified: modified.unwrap_or(0),
-            version,
-            symlink: false,
-            path: None,
-        }
+        Entry { name, kind, size, modified: modified.unwrap_or(0), version, ..Entry::default() }
     }
 
     async fn of(scope: &Scope, dir: &Path, entry: &DirEntry, with_size: bool) -> Result<Entry> {
@@ -163,13 +154,11 @@ pub(super) async fn list(scope: Scope, Query(At { path }): Query<At>) -> Result<
         && scope.may_upload()
         && unless_refused(scope.fs().access(&*path, 2 | 1).await.map_err(Error::from))?.is_some();
     let head = format!("{{\"writable\":{writable},\"snapshot\":{snapshot},\"entries\":[").into_bytes();
-    let rest =
-        stream::try_unfold(Some(Listing { scope, path, entries, sent: 0, folders: 0 }), |listing| async {
-            match listing {
-                Some(listing) => listing.next().await.map(Some),
-                None => Ok(None),
-            }
-        });
+    let listing = Listing { scope, path, entries, sent: 0, folders: 0 };
+    let rest = stream::try_unfold(Some(listing), |listing| async {
+        let Some(listing) = listing else { return Ok(None) };
+        listing.next().await.map(Some)
+    });
     Ok(([(CONTENT_TYPE, "application/json")], Body::from_stream(stream::iter([Ok(head)]).chain(rest))))
 }
 
@@ -193,7 +182,7 @@ fn fold(text: &str) -> String {
 pub(super) async fn search(scope: Scope, Query(Search { path, q }): Query<Search>) -> Result<Json<Value>> {
     let words: Vec<String> = q.split_whitespace().map(fold).collect();
     if words.is_empty() || q.len() > dfs_proto::units::NAME_MAX {
-        return Err(Error::invalid("a search needs a word, and at most 255 bytes"));
+        bail!(invalid, "a search needs a word, and at most 255 bytes");
     }
     let deadline = Instant::now() + SEARCH_TIME_MAX;
     let (mut matches, mut searched, mut truncated) = (Vec::new(), 0, false);
@@ -212,10 +201,8 @@ pub(super) async fn search(scope: Scope, Query(Search { path, q }): Query<Search
             let folded = fold(&name.to_string_lossy());
             let is_match = !scope.hides(&name) && words.iter().all(|word| folded.contains(word));
             searched += 1;
-            if searched > SEARCHED_MAX
-                || (is_match && matches.len() == MATCHES_MAX)
-                || Instant::now() > deadline
-            {
+            let is_full = is_match && matches.len() == MATCHES_MAX;
+            if searched > SEARCHED_MAX || is_full || Instant::now() > deadline {
                 truncated = true;
                 break 'search;
             }
@@ -265,12 +252,8 @@ impl Quota {
             ("group", Subject::Group(gid)),
         ] {
             let list = unless_refused(scope.call(&ListQuotas::Of(subject)).await)?.unwrap_or_default();
-            for report in list.quotas {
-                quotas.extend(report.limit.bytes.map(|limit| Quota {
-                    kind,
-                    used: report.usage.bytes,
-                    limit,
-                }));
+            for QuotaReport { limit, usage, .. } in list.quotas {
+                quotas.extend(limit.bytes.map(|limit| Quota { kind, used: usage.bytes, limit }));
             }
         }
         Ok(quotas.into_iter().min_by_key(Quota::left))

@@ -9,19 +9,21 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::header::ACCEPT;
-use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, post};
 use dfs_proto::trace::carry;
 use futures_util::stream;
 use parking_lot::Mutex;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
+use super::Web;
 use super::error::{Error, Result};
+use super::scope::Scope;
 
 const LINES: &str = "application/x-ndjson";
 const REPORT_EVERY: Duration = Duration::from_millis(250);
@@ -65,38 +67,34 @@ impl Progress {
     }
 }
 
-/// The form in which a request wants its result.
-#[derive(Debug)]
-pub(super) struct Reporter {
-    wants_lines: bool,
+/// Returns the route for an action that is posted with a JSON request.
+pub(super) fn action<T, F>(run: fn(Scope, T, Progress) -> F) -> MethodRouter<Arc<Web>>
+where
+    T: DeserializeOwned + Send + 'static,
+    F: Future<Output = Result<Value>> + Send + 'static,
+{
+    post(move |scope: Scope, headers: HeaderMap, Json(request): Json<T>| {
+        report(headers, move |progress| run(scope, request, progress))
+    })
 }
 
-impl<S: Sync> FromRequestParts<S> for Reporter {
-    type Rejection = Infallible;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Reporter, Infallible> {
-        Ok(Reporter { wants_lines: parts.headers.get(ACCEPT).is_some_and(|kind| kind == LINES) })
+/// Runs an action, and responds in the form that the request's headers ask for.
+pub(super) async fn report<F>(headers: HeaderMap, action: impl FnOnce(Progress) -> F) -> Response
+where
+    F: Future<Output = Result<Value>> + Send + 'static,
+{
+    let progress = Progress::default();
+    let action = action(progress.clone());
+    if headers.get(ACCEPT).is_none_or(|kind| kind != LINES) {
+        return action.await.map(Json).into_response();
     }
-}
-
-impl Reporter {
-    pub(super) async fn run<F>(self, action: impl FnOnce(Progress) -> F) -> Response
-    where
-        F: Future<Output = Result<Value>> + Send + 'static,
-    {
-        let progress = Progress::default();
-        let action = action(progress.clone());
-        if !self.wants_lines {
-            return action.await.map(Json).into_response();
-        }
-        let running = Running { progress, task: tokio::spawn(carry(action)) };
-        let lines = stream::unfold(Some(running), |running| async {
-            let (text, running) = running?.next().await;
-            Some((Ok::<_, Infallible>(text), running))
-        });
-        // nginx would otherwise hold the lines back.
-        ([("content-type", LINES), ("x-accel-buffering", "no")], Body::from_stream(lines)).into_response()
-    }
+    let running = Running { progress, task: tokio::spawn(carry(action)) };
+    let lines = stream::unfold(Some(running), |running| async {
+        let (text, running) = running?.next().await;
+        Some((Ok::<_, Infallible>(text), running))
+    });
+    // nginx would otherwise hold the lines back.
+    ([("content-type", LINES), ("x-accel-buffering", "no")], Body::from_stream(lines)).into_response()
 }
 
 /// An action whose response is being sent. Dropping it stops the action at its next check.
@@ -111,10 +109,7 @@ impl Running {
         let ended = tokio::time::timeout(REPORT_EVERY, &mut self.task).await;
         let line = json!({ "progress": *self.progress.0.lock() });
         let Ok(ended) = ended else { return (format!("{line}\n"), Some(self)) };
-        let failed = |_| {
-            Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", "the request failed unexpectedly"))
-        };
-        let (status, body) = match ended.unwrap_or_else(failed) {
+        let (status, body) = match ended.map_err(Error::aborted).flatten() {
             Ok(body) => (StatusCode::OK, body),
             Err(error) => (error.status(), error.body()),
         };

@@ -12,17 +12,17 @@ use axum::body::Body;
 use axum::extract::Query;
 use dfs_accounts::shares::id_of;
 use dfs_accounts::uploads::WEB;
-use dfs_client::fs::{self, PublishOptions};
+use dfs_client::fs::PublishOptions;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Result, bail};
 use super::names::WebPath;
 use super::scope::{self, Scope};
 use super::upload::{Conflict, Target};
 use crate::accounts::User;
-use crate::staging::{self, Destination, Source, Staged};
+use crate::staging::{self, Destination, Source, Staged, in_upload};
 use crate::state::names;
 use crate::transfer;
 
@@ -64,7 +64,7 @@ struct Completion<'a>(&'a Completions, &'a str);
 impl Completions {
     fn begin<'a>(&'a self, id: &'a str) -> Result<Completion<'a>> {
         if !self.0.lock().insert(id.to_owned()) {
-            return Err(Error::unavailable("the upload is being completed"));
+            bail!(unavailable, "the upload is being completed");
         }
         Ok(Completion(self, id))
     }
@@ -80,15 +80,6 @@ fn link_of(scope: &Scope) -> Option<String> {
     scope.visit.as_ref().map(|visit| visit.stored.digest.clone())
 }
 
-fn no_upload() -> Error {
-    staging::Error::Gone.into()
-}
-
-/// Converts an error about a part. Its message would name the state directory.
-fn staging_error(error: fs::Error) -> Error {
-    staging::in_upload(error).into()
-}
-
 fn destination<'a>(target: &Target, path: &'a Path) -> Destination<'a> {
     Destination { path, may_replace: target.conflict == Conflict::Replace }
 }
@@ -100,12 +91,12 @@ fn visitors(scope: &Scope) -> Arc<User> {
 
 async fn find(scope: &Scope, id: &str) -> Result<Staged<Info>> {
     let upload = scope.gateway().staging.get::<Info>(&scope.user, WEB, id).await?;
-    upload.filter(|upload| upload.info.link == link_of(scope)).ok_or_else(no_upload)
+    Ok(upload.filter(|upload| upload.info.link == link_of(scope)).ok_or(staging::Error::Gone)?)
 }
 
 /// Returns the numbers of the stored parts, in order.
 async fn stored_parts(scope: &Scope, upload: &Staged<Info>) -> Result<Vec<u64>> {
-    let names = names(scope.gateway().staging.fs(), &upload.dir).await.map_err(staging_error)?;
+    let names = names(scope.gateway().staging.fs(), &upload.dir).await.map_err(in_upload)?;
     let mut parts: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
     parts.sort_unstable();
     Ok(parts)
@@ -184,20 +175,20 @@ pub(super) async fn put_part(
 ) -> Result<Json<Value>> {
     let (staging, upload) = (&scope.gateway().staging, find(&scope, &id).await?);
     if part >= upload.info.parts() {
-        return Err(Error::invalid(format!("the upload has {} parts, counted from 0", upload.info.parts())));
+        bail!(invalid, "the upload has {} parts, counted from 0", upload.info.parts());
     }
     let (len, target) = (upload.info.len_of(part), &upload.info.target);
     let path = scope.follow(&target.path, target.folder).await?;
     let file = staging.create_part(&scope.user, (&upload.dir, part), len, destination(target, &path)).await?;
     let received = match transfer::receive(&file, 0, body.into_data_stream(), len).await {
-        Err(transfer::ReceiveError::File(error)) => return Err(staging_error(error)),
+        Err(transfer::ReceiveError::File(error)) => return Err(in_upload(error).into()),
         result => result?,
     };
     if received != len {
-        return Err(Error::invalid(format!("part {part} must have {len} bytes, but has {received}")));
+        bail!(invalid, "part {part} must have {len} bytes, but has {received}");
     }
-    file.publish(&PublishOptions::default()).await.map_err(staging_error)?;
-    file.close().await.map_err(staging_error)?;
+    file.publish(&PublishOptions::default()).await.map_err(in_upload)?;
+    file.close().await.map_err(in_upload)?;
     Ok(Json(json!({})))
 }
 
@@ -218,7 +209,7 @@ pub(super) async fn complete(
     let (staging, upload) = (&scope.gateway().staging, find(&scope, &id).await?);
     let (info, stored) = (&upload.info, stored_parts(&scope, &upload).await?);
     if let Some(missing) = (0..info.parts()).find(|part| stored.binary_search(part).is_err()) {
-        return Err(Error::conflict(format!("part {missing} of the upload is missing; send it first")));
+        bail!(conflict, "part {missing} of the upload is missing; send it first");
     }
     let start = info.target.clone();
     let target =
@@ -231,7 +222,7 @@ pub(super) async fn complete(
         |part: u64| Source { path: upload.dir.join(part.to_string()), len: info.len_of(part), ino: None };
     let sources: Vec<_> = (0..info.parts()).map(source).collect();
     if let Some(part) = staging.join(&file, sources).await? {
-        return Err(Error::conflict(format!("part {part} of the upload is incomplete; send it again")));
+        bail!(conflict, "part {part} of the upload is incomplete; send it again");
     }
     let published = target.publish(&joining, file, path).await?;
     if let Err(error) = staging.remove(&upload).await {

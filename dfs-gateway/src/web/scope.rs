@@ -15,7 +15,7 @@ use dfs_proto::actor::Via;
 use dfs_proto::ids::Ino;
 use dfs_proto::request::Request;
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::guard::Site;
 use super::{Web, links, listing, names, session};
 use crate::accounts::{Account, User};
@@ -59,8 +59,9 @@ impl FromRequestParts<Arc<Web>> for Scope {
                 Scope { web: Arc::clone(web), user, visit: None }
             }
         };
-        web.gateway.admit(&scope.user, parts.extensions.get::<Peer>().expect("the server adds the peer"))?;
-        if let Some(peer) = parts.extensions.get::<Peer>().filter(|_| parts.uri.path() != "/api/password") {
+        let peer = parts.extensions.get::<Peer>().expect("the server adds the peer");
+        web.gateway.admit(&scope.user, peer)?;
+        if parts.uri.path() != "/api/password" {
             peer.depend_on(match scope.visit.as_ref().map(|visit| &visit.stored) {
                 Some(Stored { digest, link }) => {
                     Basis::Link { digest: digest.clone(), expires: link.expires }
@@ -81,9 +82,9 @@ impl Scope {
             let (dir, name) = names::split(path)?;
             (dir, Some(Path::new("/").join(name)))
         };
-        let fs = owner.fs.with_root(root).await.map_err(|error| links::hide(error.into()))?;
+        let fs = owner.fs.with_root(root).await.map_err(links::hide)?;
         // The path may have come to mean something else since it was found.
-        if fs.metadata("/").await.map_err(|error| links::hide(error.into()))?.ino() != target.dir {
+        if fs.metadata("/").await.map_err(links::hide)?.ino() != target.dir {
             return Err(links::gone());
         }
         let name = path.file_name().map_or_else(|| stored.link.name.clone().into(), OsString::from);
@@ -123,7 +124,7 @@ impl Scope {
     /// Fails unless the link, if any, allows creating `path`. The filesystem checks the user's permissions.
     pub(super) fn check_upload(&self, path: &Path) -> Result<()> {
         if !self.may_upload() {
-            return Err(Error::denied("this link does not allow uploads"));
+            bail!(denied, "this link does not allow uploads");
         }
         names::split(path)?;
         self.check_path(path)
@@ -189,7 +190,7 @@ impl Scope {
         let file = self.fs().open(path).await?;
         let found = self.check_inode(file.metadata().await?).await?;
         if !found.is_file() {
-            return Err(Error::conflict("this item is not a regular file"));
+            bail!(conflict, "this item is not a regular file");
         }
         Ok((file, found))
     }

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Web;
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::guard::{self, Site};
 use super::scope::Scope;
 use crate::accounts::{Account, User};
@@ -126,9 +126,7 @@ pub(super) async fn log_out(
 pub(super) async fn hash_new(web: &Web, password: &str) -> Result<String> {
     if password.chars().count() < PASSWORD_MIN || password.len() > password::LENGTH_MAX {
         let most = password::LENGTH_MAX;
-        return Err(Error::invalid(format!(
-            "a password needs at least {PASSWORD_MIN} characters and at most {most} bytes"
-        )));
+        bail!(invalid, "a password needs at least {PASSWORD_MIN} characters and at most {most} bytes");
     }
     Ok(web.gateway.passwords.hash(password).await?)
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use axum::Json;
 use axum::extract::Query;
-use axum::response::Response;
 use dfs_client::fs::Filesystem;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{
@@ -15,9 +14,9 @@ use dfs_proto::protect::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::names::{WebPath, decode, encode};
-use super::progress::{Progress, Reporter};
+use super::progress::Progress;
 use super::scope::Scope;
 use super::trash::name_of;
 use crate::secret;
@@ -39,8 +38,7 @@ async fn fetch(scope: &Scope, dir: &Path, recursive: bool) -> Result<(Vec<Snapsh
 
 /// Returns the snapshot's directory as a path in the account's root, if the account may know of it.
 async fn folder_of(scope: &Scope, snapshot: &SnapshotReport) -> Result<Option<PathBuf>> {
-    let live = snapshot.ino.0 & ((1 << Ino::LIVE_BITS) - 1);
-    match scope.fs().path_of(live).await {
+    match scope.fs().path_of(snapshot.ino.live().0).await {
         Err(error) if matches!(error.errno(), libc::ENOENT | libc::EACCES) => Ok(None),
         result => Ok(Some(result?)),
     }
@@ -102,11 +100,11 @@ pub(super) struct Restore {
 /// Makes a live path equal to its state in a snapshot. Replaced entries go to the trash, even where that is off.
 ///
 /// It cannot be stopped, because the master may remove the old files before it creates any.
-pub(super) async fn restore(scope: Scope, reporter: Reporter, Json(restore): Json<Restore>) -> Response {
-    reporter.run(|progress| restore_path(scope, restore, progress)).await
-}
-
-async fn restore_path(scope: Scope, Restore { which, path }: Restore, progress: Progress) -> Result<Value> {
+pub(super) async fn restore(
+    scope: Scope,
+    Restore { which, path }: Restore,
+    progress: Progress,
+) -> Result<Value> {
     let snapshot = which.find(&scope).await?;
     let live = scope.fs().with_root(&*which.folder).await?;
     let saved = Path::new(OsStr::from_bytes(SNAPSHOTS_DIR)).join(decode(&which.name));
@@ -120,9 +118,7 @@ async fn restore_path(scope: Scope, Restore { which, path }: Restore, progress: 
     let target: PathBuf =
         Path::new(OsStr::from_bytes(&snapshot.path)).iter().chain(path.iter().skip(1)).collect();
     if scope.state_dir().starts_with(&target) || target.starts_with(scope.state_dir()) {
-        return Err(Error::denied(
-            "this folder holds the gateway's own state; restore the items in it instead",
-        ));
+        bail!(denied, "this folder holds the gateway's own state; restore the items in it instead");
     }
     let request = request_for(&live, &saved, &path).await?;
     let (mut created, mut removed, mut skipped) = (0, 0, 0);
@@ -148,10 +144,7 @@ async fn request_for(live: &Filesystem, saved: &Filesystem, path: &Path) -> Resu
         let (model, found) =
             (saved.symlink_metadata(&next).await?, if_exists(live.symlink_metadata(&next).await)?);
         if !model.is_dir() || found.as_ref().is_some_and(|found| !found.is_dir()) {
-            return Err(Error::conflict(format!(
-                "{} is not a folder; restore that path instead",
-                next.display()
-            )));
+            bail!(conflict, "{} is not a folder; restore that path instead", next.display());
         }
         let Some(found) = found else {
             from = Ino(saved.symlink_metadata(&at).await?.ino());

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use axum::Json;
 use axum::extract::Query;
+use axum::http::HeaderMap;
 use axum::response::Response;
 use dfs_client::fs::Metadata;
 use dfs_client::fs::common::errno;
@@ -24,9 +25,9 @@ use dfs_proto::units::NAME_MAX;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::names::{self, WebPath, encode};
-use super::progress::{Progress, Reporter};
+use super::progress::{Progress, report};
 use super::scope::Scope;
 use super::versions;
 use crate::state::if_exists;
@@ -179,11 +180,7 @@ pub(super) fn restore_error(path: &Path, status: Status) -> Error {
 }
 
 /// Restores an entry with the contents that were deleted with it, and its missing parents. If its name is taken, it gets another.
-pub(super) async fn restore(scope: Scope, reporter: Reporter, Json(which): Json<Which>) -> Response {
-    reporter.run(|progress| restore_entry(scope, which, progress)).await
-}
-
-async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progress) -> Result<Value> {
+pub(super) async fn restore(scope: Scope, Which { id, path }: Which, progress: Progress) -> Result<Value> {
     let fs = scope.fs();
     // The nearest existing directory, and the path below it at which the restore begins.
     let (mut existing, mut top) = (names::split(&path)?.0, &*path);
@@ -193,8 +190,7 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
     let _turn = scope.web.trash_turns.acquire().await;
     let (mut items, truncated) = fetch(&scope, top).await?;
     if truncated {
-        let message = format!("cannot restore more than {ITEMS_MAX} items here; `dfs trash restore` can");
-        return Err(Error::too_large(message));
+        bail!(too_large, "cannot restore more than {ITEMS_MAX} items here; `dfs trash restore` can");
     }
     if top == &*path && find(&items, id)?.entry.kind == FileKind::File {
         for journal in journals_of(&path) {
@@ -206,23 +202,18 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
     }
     let item = find(&items, id)?;
     if item.entry.is_abbreviated {
-        return Err(Error::conflict("the item's path is too long; restore a folder above it"));
+        bail!(conflict, "the item's path is too long; restore a folder above it");
     }
     if item.path != *path {
-        return Err(Error::conflict("the item's folder has moved; reload the trash"));
+        bail!(conflict, "the item's folder has moved; reload the trash");
     }
     let mut to = path.to_path_buf();
     if if_exists(fs.symlink_metadata(&to).await)?.is_some() {
         to = names::free_variant(fs, &path, Some("restored")).await?;
     }
     // Nothing exists below a free name, and the master never overwrites.
-    let request = Request {
-        path: &path,
-        id: Some(id),
-        to: Some(&to),
-        existing,
-        scope: planning::Scope::LatestDeletion,
-    };
+    let latest = planning::Scope::LatestDeletion;
+    let request = Request { path: &path, id: Some(id), to: Some(&to), existing, scope: latest };
     let plan = plan(&items, &request, |_| Found::Nothing);
     let mut dirs = HashMap::from([(existing.to_owned(), Ino(fs.metadata(existing).await?.ino()))]);
     let (mut restore, mut entries) = (Restore::new(&plan.steps), plan.steps.len() + plan.skipped.len());
@@ -244,10 +235,8 @@ async fn restore_entry(scope: Scope, Which { id, path }: Which, progress: Progre
     }
     let failed = entries as u64 - restore.restored;
     if failed > 0 && if_exists(fs.symlink_metadata(&to).await)?.is_none() {
-        return Err(restore_error(
-            &path,
-            restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status),
-        ));
+        let status = restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status);
+        return Err(restore_error(&path, status));
     }
     let of_others = count_of_others(&scope, &item.entry, &to, &items).await?;
     Ok(
@@ -279,16 +268,11 @@ async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>, progress
 }
 
 /// Deletes an entry permanently, with its contents and with the earlier versions of the deleted file.
-pub(super) async fn purge(scope: Scope, reporter: Reporter, Json(which): Json<Which>) -> Response {
-    reporter.run(|progress| purge_entry(scope, which, progress)).await
-}
-
-async fn purge_entry(scope: Scope, Which { id, path }: Which, progress: Progress) -> Result<Value> {
+pub(super) async fn purge(scope: Scope, Which { id, path }: Which, progress: Progress) -> Result<Value> {
     let _turn = scope.web.trash_turns.acquire().await;
     let (items, truncated) = fetch(&scope, &path).await?;
     if truncated {
-        let message = format!("cannot purge more than {ITEMS_MAX} items here; empty the trash instead");
-        return Err(Error::too_large(message));
+        bail!(too_large, "cannot purge more than {ITEMS_MAX} items here; empty the trash instead");
     }
     let top = find(&items, id)?;
     let is_same_name = |item: &Item| item.path == top.path && item.entry.parent == top.entry.parent;
@@ -315,8 +299,8 @@ async fn purge_entry(scope: Scope, Which { id, path }: Which, progress: Progress
 }
 
 /// Deletes all entries permanently, including earlier versions.
-pub(super) async fn empty(scope: Scope, reporter: Reporter) -> Response {
-    reporter.run(|progress| purge_all(scope, progress)).await
+pub(super) async fn empty(scope: Scope, headers: HeaderMap) -> Response {
+    report(headers, |progress| purge_all(scope, progress)).await
 }
 
 async fn purge_all(scope: Scope, progress: Progress) -> Result<Value> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use dfs_client::fs::Filesystem;
 use dfs_proto::protect::Usage;
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 
 /// Returns the master's live totals of a folder, including the folder itself, or `None` if they are unavailable.
 /// The master gives them to every user, so this requires the right to list the folder.
@@ -28,7 +28,7 @@ pub(super) async fn enter(parent: &Filesystem, name: &Path, ino: u64, shown: &Pa
     let failed = |error| Error::at("open", shown, &error);
     let folder = parent.with_root(name).await.map_err(failed)?;
     if folder.metadata("/").await.map_err(failed)?.ino() != ino {
-        return Err(Error::conflict(format!("{} was replaced meanwhile", shown.display())));
+        bail!(conflict, "{} was replaced meanwhile", shown.display());
     }
     Ok(folder)
 }

@@ -8,11 +8,12 @@ use std::time::{Duration, SystemTime};
 use axum::Json;
 use axum::body::{Body, HttpBody};
 use axum::extract::Query;
-use dfs_client::fs::{self, Condition, File, PublishOptions};
+use dfs_client::fs::{Condition, File, PublishOptions};
+use futures_util::TryFutureExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, bail};
 use super::names::{self, WebPath, encode};
 use super::scope::Scope;
 use crate::state::if_exists;
@@ -58,10 +59,10 @@ impl Target {
         let wanted = scope.follow(&self.path, self.folder).await?;
         let limit = scope.gateway().config.max_file_size;
         if size > limit {
-            return Err(Error::too_large(format!("the file exceeds the limit of {limit} bytes")));
+            bail!(too_large, "the file exceeds the limit of {limit} bytes");
         }
         if self.conflict == Conflict::Replace && scope.visit.is_some() {
-            return Err(Error::denied("a link's visitors cannot replace files"));
+            bail!(denied, "a link's visitors cannot replace files");
         }
         // The name is usually free, so the creation does not wait for the lookup.
         let (located, created) =
@@ -84,17 +85,21 @@ impl Target {
         mut file: File,
         mut path: PathBuf,
     ) -> Result<Json<Value>> {
-        let options = PublishOptions {
-            condition: if self.conflict == Conflict::Replace { Condition::Any } else { Condition::Absent },
-            modified: self
-                .modified
-                .and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms))),
-            ..PublishOptions::default()
-        };
+        let condition = if self.conflict == Conflict::Replace { Condition::Any } else { Condition::Absent };
+        let modified =
+            self.modified.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
+        let options = PublishOptions { condition, modified, xattr: None };
         for _ in 0..=RENAMES_MAX {
             if scope.follow(&self.path, self.folder).await?.parent() == path.parent() {
-                match self.publish_at(scope, &file, &path, &options).await {
-                    Ok(()) => {
+                let published = match file.publish(&options).await {
+                    Err(error) if error.errno() == libc::ENOENT && self.folder.is_none() => {
+                        let created = scope.fs().create_dir_all(path.parent().unwrap_or(&path));
+                        created.and_then(|()| file.publish(&options)).await
+                    }
+                    published => published,
+                };
+                match published {
+                    Ok(_) => {
                         file.close().await?;
                         return Ok(Json(json!({ "path": encode(path) })));
                     }
@@ -110,22 +115,6 @@ impl Target {
             file = other;
         }
         Err(Error::unavailable("other clients keep taking the file's name or renaming its folder; try again"))
-    }
-
-    async fn publish_at(
-        &self,
-        scope: &Scope,
-        file: &File,
-        path: &Path,
-        options: &PublishOptions,
-    ) -> fs::Result<()> {
-        match file.publish(options).await {
-            Err(error) if error.errno() == libc::ENOENT && self.folder.is_none() => {
-                scope.fs().create_dir_all(path.parent().unwrap_or(path)).await?;
-                file.publish(options).await.map(drop)
-            }
-            published => published.map(drop),
-        }
     }
 }
 

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Query;
-use axum::response::Response;
 use dfs_client::fs::{self, Metadata, PublishOptions};
 use dfs_manage::restore::plan::{Item, is_version};
 use dfs_proto::ids::Ino;
@@ -22,9 +21,9 @@ use dfs_proto::status::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, Result};
+use super::error::{Result, bail};
 use super::names::{self, At, encode};
-use super::progress::{Progress, Reporter};
+use super::progress::Progress;
 use super::scope::Scope;
 use super::{copy, listing, trash, tree};
 use crate::clock;
@@ -140,7 +139,7 @@ pub(super) async fn history(scope: &Scope, file: Ino, uid: u32, mut items: Vec<I
 async fn resolve(scope: &Scope, path: &Path) -> Result<(PathBuf, Metadata)> {
     let (found, (dir, name)) = (scope.stat(path).await?, names::split(path)?);
     if !found.is_file() {
-        return Err(Error::conflict(format!("{} is not a file, so it has no versions", path.display())));
+        bail!(conflict, "{} is not a file, so it has no versions", path.display());
     }
     let path = if scope.fs().symlink_metadata(path).await?.is_symlink() {
         scope.fs().path_of(found.ino()).await?
@@ -192,11 +191,7 @@ pub(super) struct Restore {
     copy: bool,
 }
 
-pub(super) async fn restore(scope: Scope, reporter: Reporter, Json(restore): Json<Restore>) -> Response {
-    reporter.run(|progress| restore_version(scope, restore, progress)).await
-}
-
-async fn restore_version(
+pub(super) async fn restore(
     scope: Scope,
     Restore { which, copy }: Restore,
     progress: Progress,
@@ -214,10 +209,8 @@ async fn restore_version(
     ties.hand_over(&state.fs, entry.ino, Ino(current.ino())).await.map_err(state::Error::from)?;
     let beside = names::free_variant(fs, &path, Some("restored")).await?;
     let (parent, name) = (Ino(fs.metadata(dir).await?.ino()), trash::name_of(names::split(&beside)?.1));
-    match trash::undelete(&scope, vec![Undelete { id: entry.id, ino: entry.ino, parent, name }])
-        .await?
-        .first()
-    {
+    let undelete = Undelete { id: entry.id, ino: entry.ino, parent, name };
+    match trash::undelete(&scope, vec![undelete]).await?.first() {
         Some(Status::Ok) => {}
         Some(Status::Quota) if replaces => {
             // Only the file that completes an upload may exceed a quota until it is published.

@@ -9,11 +9,11 @@ use dfs_client::fs::Metadata;
 use dfs_proto::acl::{ALL, Acl, Named, VALUE_MAX};
 use serde_json::json;
 
-use super::error::{Kind, Result};
-use super::names::sync;
+use super::error::{Result, bail, error};
+use super::names::acknowledge;
 use super::principals::Class;
 use super::query::invalid;
-use super::{Call, done, reply};
+use super::{Call, reply};
 
 const ACCESS: &str = "system.posix_acl_access";
 const DEFAULT: &str = "system.posix_acl_default";
@@ -60,7 +60,7 @@ fn entries_of(acl: &Acl) -> Entries {
 /// Returns the value of the extended attribute, or an error unless the entries form an ACL.
 fn encode(entries: &Entries) -> Result<Vec<u8>> {
     let [Some(owner), Some(group), Some(other)] = BASE.map(|subject| entries.get(&subject).copied()) else {
-        return Err(Kind::Acl.because("Invalid ACL: the user, group and other entries are required"));
+        bail!(Acl, "Invalid ACL: the user, group and other entries are required");
     };
     let mask = entries.get(&Subject::Mask).copied();
     let mut acl = Acl { owner, users: Vec::new(), group, groups: Vec::new(), mask, other };
@@ -72,10 +72,10 @@ fn encode(entries: &Entries) -> Result<Vec<u8>> {
         }
     }
     if mask.is_none() && !acl.is_mode() {
-        return Err(Kind::Acl.because("Invalid ACL: the mask is required while there are named entries"));
+        bail!(Acl, "Invalid ACL: the mask is required while there are named entries");
     }
     if entries.len() > ENTRIES_MAX {
-        return Err(Kind::Acl.because(format_args!("Invalid ACL: it has more than {ENTRIES_MAX} entries")));
+        bail!(Acl, "Invalid ACL: it has more than {ENTRIES_MAX} entries");
     }
     Ok(acl.to_value())
 }
@@ -83,8 +83,7 @@ fn encode(entries: &Entries) -> Result<Vec<u8>> {
 async fn load(call: &Call) -> Result<(Metadata, Acls)> {
     let stored = async |name: &str| -> Result<Entries> {
         let Some(value) = call.user.fs.xattr(&call.path, name).await? else { return Ok(Entries::new()) };
-        let unreadable =
-            |_| Kind::Failed.because(format_args!("the ACL of {} is unreadable", call.path.display()));
+        let unreadable = |_| error!(Failed, "the ACL of {} is unreadable", call.path.display());
         Ok(entries_of(&Acl::read(&value).map_err(unreadable)?))
     };
     let file = call.user.fs.metadata(&call.path).await?;
@@ -130,10 +129,8 @@ async fn subject_text(call: &Call, subject: Subject) -> String {
 }
 
 fn rights_text(rights: u16) -> String {
-    [(4, 'r'), (2, 'w'), (1, 'x')]
-        .iter()
-        .map(|&(bit, letter)| if rights & bit == 0 { '-' } else { letter })
-        .collect()
+    let shown = |(bit, letter): (u16, char)| if rights & bit == 0 { '-' } else { letter };
+    [(4, 'r'), (2, 'w'), (1, 'x')].into_iter().map(shown).collect()
 }
 
 /// Parses a form such as `rw-`.
@@ -146,7 +143,7 @@ async fn parse_spec(call: &Call, edit: Edit) -> Result<Acls> {
     let malformed = || invalid("aclspec", "entries such as user:alice:rw-,default:group::r-x");
     let text = call.query.text("aclspec")?.ok_or_else(malformed)?;
     if text.split(',').count() > 2 * ENTRIES_MAX {
-        return Err(Kind::Acl.because(format_args!("Invalid ACL: it has more than {ENTRIES_MAX} entries")));
+        bail!(Acl, "Invalid ACL: it has more than {ENTRIES_MAX} entries");
     }
     let mut spec = Acls::default();
     for entry in text.split(',') {
@@ -167,7 +164,7 @@ async fn parse_spec(call: &Call, edit: Edit) -> Result<Acls> {
         };
         let rights = if edit == Edit::Remove && rights.is_empty() { Some(0) } else { parse_rights(rights) };
         if entries.insert(subject, rights.ok_or_else(malformed)?).is_some() {
-            return Err(Kind::Acl.because(format_args!("Invalid ACL: {entry} repeats an earlier entry")));
+            bail!(Acl, "Invalid ACL: {entry} repeats an earlier entry");
         }
     }
     Ok(spec)
@@ -207,10 +204,7 @@ pub(super) async fn edit(call: &Call, edit: Edit) -> Result<Response> {
         apply(&mut default, edit, &spec.default, Some(&access));
         changes.push((DEFAULT, (!default.is_empty()).then(|| encode(&default)).transpose()?));
     } else if !spec.default.is_empty() && edit != Edit::Remove {
-        let path = path.display();
-        return Err(
-            Kind::Acl.because(format_args!("Invalid ACL: only directories may have a default ACL: {path}"))
-        );
+        bail!(Acl, "Invalid ACL: only directories may have a default ACL: {}", path.display());
     }
     for (name, value) in changes {
         match value {
@@ -218,16 +212,14 @@ pub(super) async fn edit(call: &Call, edit: Edit) -> Result<Response> {
             None => fs.remove_xattr(path, name).await?,
         }
     }
-    sync(call, path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 pub(super) async fn remove_default(call: &Call) -> Result<Response> {
     if call.user.fs.metadata(&call.path).await?.is_dir() {
         call.user.fs.remove_xattr(&call.path, DEFAULT).await?;
     }
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 /// Serves REMOVEACL. The mode's group bits, which showed the ACL's mask, show the owning group's entry again.

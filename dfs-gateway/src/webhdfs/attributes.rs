@@ -9,12 +9,12 @@ use dfs_client::fs::File;
 use dfs_proto::admin::{GOAL_MAX, Goal, SetStorage};
 use dfs_proto::ids::Ino;
 
-use super::error::{Kind, Result, found};
-use super::names::sync;
+use super::error::{Result, bail, error, found};
+use super::names::acknowledge;
 use super::pending::Changes;
 use super::principals::Class;
 use super::query::invalid;
-use super::{Call, boolean, done};
+use super::{Call, boolean};
 use crate::accounts::Account;
 
 const SETGID: u32 = 0o2000;
@@ -30,10 +30,9 @@ pub(super) async fn set_permission(call: &Call) -> Result<Response> {
     let exists = found(changed.await)?.is_some();
     let changes = Changes { permission: Some(mode), replication: None };
     if !call.service.pending.change(call, changes, exists).await? && !exists {
-        return Err(Kind::NotFound.because(format_args!("File does not exist: {}", call.path.display())));
+        bail!(NotFound, "File does not exist: {}", call.path.display());
     }
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 pub(super) async fn set_owner(call: &Call) -> Result<Response> {
@@ -43,8 +42,7 @@ pub(super) async fn set_owner(call: &Call) -> Result<Response> {
         return Err(invalid("owner", "an owner, a group or both"));
     }
     call.user.fs.chown(&call.path, uid, gid).await?;
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 async fn id(call: &Call, parameter: &str, class: Class) -> Result<Option<u32>> {
@@ -63,8 +61,7 @@ pub(super) async fn set_times(call: &Call) -> Result<Response> {
         call.query.get(name, "milliseconds since 1970, or -1", convert).map(Option::flatten)
     };
     call.user.fs.set_times(&call.path, time("accesstime")?, time("modificationtime")?).await?;
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 pub(super) async fn set_replication(call: &Call) -> Result<Response> {
@@ -98,7 +95,6 @@ async fn replicate(call: &Call, account: Option<&Account>, ino: u64, wanted: u8)
     let request = SetStorage { ino: Ino(ino), goal: Some(goal), changes: Vec::new(), below: None };
     let set = call.tools().call(account, &request).await?;
     set.refused.map_or(Ok(()), |why| {
-        Err(Kind::Refused
-            .because(format_args!("cannot set the replication of {}: {why}", call.path.display())))
+        Err(error!(Refused, "cannot set the replication of {}: {why}", call.path.display()))
     })
 }

@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use super::error::{Kind, Result};
+use super::error::{Result, bail, error};
 use super::query::Query;
 use crate::accounts::{KeyScope, User};
 use crate::gateway::Gateway;
@@ -21,13 +21,11 @@ const HOW: &str = "pass delegation=ACCESS_KEY_ID:SECRET or use HTTP Basic. Hadoo
 
 pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Query) -> Result<Arc<User>> {
     if query.bytes("doas").is_some() {
-        return Err(
-            Kind::Denied.because("impersonation (doas) is not supported; use the other account's own key")
-        );
+        bail!(Denied, "impersonation (doas) is not supported; use the other account's own key");
     }
     // A browser would add cached Basic credentials to a form that another site submits.
     if request.method != Method::GET && request.headers.contains_key(ORIGIN) {
-        return Err(Kind::Denied.because("web pages may not change files through WebHDFS"));
+        bail!(Denied, "web pages may not change files through WebHDFS");
     }
     let accounts = &gateway.cluster.accounts;
     let key = match (query.text("delegation")?, request.headers.get(AUTHORIZATION), query.text("user.name")?)
@@ -35,22 +33,16 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
         (Some(text), _, _) => hadoop_token::parse(text),
         (None, Some(header), _) => header.to_str().ok().and_then(basic),
         (None, None, Some(name)) if gateway.config.webhdfs_trust_user_name => {
-            let unknown =
-                || Kind::Denied.because(format_args!("there is no account {name:?}; see `dfs user list`"));
+            let unknown = || error!(Denied, "there is no account {name:?}; see `dfs user list`");
             Via::assume(&format!("user:{name}"));
             return accounts.user(name).await?.ok_or_else(unknown);
         }
         // Hadoop sends this if it finds no token. It would not show the message of a 401.
-        (None, None, Some(_)) => {
-            return Err(Kind::Denied.because(format_args!("user.name is not trusted; {HOW}")));
-        }
-        (None, None, None) => {
-            return Err(Kind::Unauthenticated.because(format_args!("no credentials; {HOW}")));
-        }
+        (None, None, Some(_)) => bail!(Denied, "user.name is not trusted; {HOW}"),
+        (None, None, None) => bail!(Unauthenticated, "no credentials; {HOW}"),
     };
-    let (id, given) =
-        key.ok_or_else(|| Kind::Denied.because(format_args!("malformed credentials; {HOW}")))?;
-    let unknown = || Kind::Denied.because("the access key is unknown or revoked, or its secret is wrong");
+    let (id, given) = key.ok_or_else(|| error!(Denied, "malformed credentials; {HOW}"))?;
+    let unknown = || error!(Denied, "the access key is unknown or revoked, or its secret is wrong");
     let key = accounts.key(&id).await?.filter(|key| secret::equal(key.secret.as_bytes(), &given));
     let key = key.ok_or_else(unknown)?;
     let user = accounts.owner(&key.owner).await?.ok_or_else(unknown)?;
@@ -64,14 +56,13 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
 /// Applies a key's limits. No operation with the method GET changes anything, and all others do.
 fn check_scope(scope: &KeyScope, method: &Method) -> Result<()> {
     if let Some(bucket) = &scope.bucket {
-        return Err(Kind::Denied.because(format_args!(
+        bail!(
+            Denied,
             "the access key is limited to the S3 bucket {bucket}; WebHDFS needs a key that was created without --bucket"
-        )));
+        );
     }
     if scope.read_only && method != Method::GET {
-        return Err(
-            Kind::Denied.because("the access key is read-only; use one that was created without --read-only")
-        );
+        bail!(Denied, "the access key is read-only; use one that was created without --read-only");
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use md5::{Digest, Md5};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::error::{Kind, Result};
+use super::error::{Result, error};
 use super::{Call, reply};
 use crate::transfer;
 
@@ -30,7 +30,7 @@ pub(super) async fn file_checksum(call: &Call) -> Result<Response> {
     let (metadata, configured) =
         (file.metadata().await?, call.service.gateway.config.webhdfs_checksum_block_size);
     let hasher = Hasher::new(configured.unwrap_or(call.user.fs.chunk_size()));
-    let pieces = transfer::send(file, 0..metadata.len(), Some(metadata));
+    let pieces = transfer::send(file, 0..metadata.len(), metadata);
     let mut work = Box::pin(async {
         let add = |mut hasher: Hasher, piece: bytes::Bytes| async move {
             hasher.update(&piece);
@@ -40,8 +40,7 @@ pub(super) async fn file_checksum(call: &Call) -> Result<Response> {
     });
     if let Ok(checksum) = timeout(SILENCE_MAX, &mut work).await {
         let path = call.path.display();
-        let failed =
-            |error| Kind::Failed.because(format_args!("cannot compute the checksum of {path}: {error}"));
+        let failed = |error| error!(Failed, "cannot compute the checksum of {path}: {error}");
         return Ok(reply(&checksum.map_err(failed)?));
     }
     Ok(Response::new(after_spaces(work)))

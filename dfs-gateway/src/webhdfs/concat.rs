@@ -13,10 +13,10 @@ use axum::response::Response;
 use dfs_client::fs::common::{READ, SEARCH, WRITE};
 use dfs_client::fs::{Condition, File, Metadata, OpenOptions, PublishOptions};
 
-use super::error::{Error, Kind, Result, found};
-use super::names::{parent, sync};
+use super::Call;
+use super::error::{Error, Result, bail, error, found};
+use super::names::{acknowledge, parent};
 use super::query::invalid;
-use super::{Call, done};
 use crate::transfer::{ReceiveError, nanos, version};
 use crate::{clock, secret};
 
@@ -51,15 +51,12 @@ pub(super) async fn concat(call: &Call) -> Result<Response> {
     for (path, appended) in paths.iter().zip(receipt.chunks(STAMP_LEN).skip(1)) {
         delete(call, path, appended).await.map_err(|error| {
             let target = call.path.display();
-            error
-                .kind
-                .because(format_args!("{target} is complete, but not all sources were deleted: {error}"))
+            error.kind.because(format!("{target} is complete, but not all sources were deleted: {error}"))
         })?;
     }
     // A receipt that remains is harmless, since its sources are gone.
     drop(fs.remove_xattr(&call.path, RECEIPT).await);
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 /// Returns the target's receipt if it shows that the remaining sources were appended already.
@@ -91,10 +88,8 @@ async fn join(call: &Call, target: &File, old: Metadata, paths: &[PathBuf]) -> R
     for path in paths {
         let source = check_source(call, path).await?;
         if !inodes.insert(source.ino()) {
-            return Err(invalid(
-                "sources",
-                &format!("files other than the target, each once, not {}", path.display()),
-            ));
+            let expected = format!("files other than the target, each once, not {}", path.display());
+            return Err(invalid("sources", &expected));
         }
         len = len.saturating_add(source.len());
         sources.push((path, source));
@@ -141,8 +136,7 @@ async fn check_source(call: &Call, path: &Path) -> Result<Metadata> {
     let is_protected = dir.mode() & STICKY != 0 && ![0, dir.uid(), source.uid()].contains(&uid);
     let is_immutable = fs.access(path, WRITE).await.is_err_and(|error| error.errno() == libc::EPERM);
     if is_protected || is_immutable {
-        return Err(Kind::Denied
-            .because(format_args!("cannot concatenate {}: it may not be deleted", path.display())));
+        bail!(Denied, "cannot concatenate {}: it may not be deleted", path.display());
     }
     Ok(source)
 }
@@ -162,13 +156,12 @@ async fn delete(call: &Call, path: &Path, appended: &[u8]) -> Result<()> {
     if stamp_of(path, &source) != appended {
         return Err(changed(path));
     }
-    let removed = match call.user.fs.remove_file_if_unchanged(path, &source).await {
-        Err(error) if error.errno() == libc::ESTALE => return Err(changed(path)),
-        removed => removed,
-    };
-    Ok(found(removed).map(drop)?)
+    match call.user.fs.remove_file_if_unchanged(path, &source).await {
+        Err(error) if error.errno() == libc::ESTALE => Err(changed(path)),
+        removed => Ok(found(removed).map(drop)?),
+    }
 }
 
 fn changed(path: &Path) -> Error {
-    Kind::Refused.because(format_args!("{} was changed during the concatenation", path.display()))
+    error!(Refused, "{} was changed during the concatenation", path.display())
 }

@@ -15,6 +15,22 @@ use crate::{accounts, state, tools};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Builds an [`Error`] from the name of its [`Kind`] and a format string.
+macro_rules! error {
+    ($kind:ident, $($message:tt)+) => {
+        $crate::webhdfs::error::Kind::$kind.because(format_args!($($message)+))
+    };
+}
+
+/// Returns from the function with such an [`Error`].
+macro_rules! bail {
+    ($($error:tt)+) => {
+        return Err($crate::webhdfs::error::error!($($error)+))
+    };
+}
+
+pub(super) use {bail, error};
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     Invalid,
@@ -100,13 +116,11 @@ impl Error {
         let mut response = reply(&json!({ "RemoteException": body }));
         *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let header = match self.kind {
-            Kind::Unauthenticated => {
-                Some((WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"dfs\"")))
-            }
-            Kind::Busy | Kind::Standby => Some((RETRY_AFTER, HeaderValue::from_static("1"))),
+            Kind::Unauthenticated => Some((WWW_AUTHENTICATE, "Basic realm=\"dfs\"")),
+            Kind::Busy | Kind::Standby => Some((RETRY_AFTER, "1")),
             _ => None,
         };
-        response.headers_mut().extend(header);
+        response.headers_mut().extend(header.map(|(name, value)| (name, HeaderValue::from_static(value))));
         response
     }
 }
@@ -116,7 +130,7 @@ impl From<fs::Error> for Error {
         match (error.errno(), error.path()) {
             // Clients recognise HDFS's wording.
             (libc::ENOENT | libc::ENOTDIR, Some(path)) => {
-                Kind::NotFound.because(format_args!("File does not exist: {}", path.display()))
+                error!(NotFound, "File does not exist: {}", path.display())
             }
             (errno, _) => Kind::of(errno).because(error),
         }

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use tokio::time::{Instant, sleep};
 
-use super::error::{Error, Kind, Result};
+use super::error::{Error, Kind, Result, error};
 use super::query::Query;
 use crate::gateway::Gateway;
 
@@ -79,8 +79,7 @@ impl Failover {
 }
 
 fn standby(reason: impl std::fmt::Display) -> Error {
-    Kind::Standby
-        .because(format_args!("this gateway cannot use the cluster: {reason}; use another gateway or retry"))
+    error!(Standby, "this gateway cannot use the cluster: {reason}; use another gateway or retry")
 }
 
 /// Returns whether a token's service is a logical name of Hadoop's high-availability settings.

@@ -14,7 +14,7 @@ use futures_util::{StreamExt, TryStreamExt, future, stream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Call;
-use super::error::{Error, Kind, Result};
+use super::error::{Error, Kind, Result, error};
 
 /// The most entries that one request holds.
 const SORT_MAX: usize = 100_000;
@@ -50,8 +50,7 @@ impl Page {
             if page.entries.len() > SMALL_MAX && page.permit.is_none() {
                 let turn = Arc::clone(&call.service.large_listings).acquire_owned();
                 let permit = tokio::time::timeout(WAIT_MAX, turn).await.ok().and_then(Result::ok);
-                let busy =
-                    || Kind::Busy.because("too many large directories are being listed; retry shortly");
+                let busy = || error!(Busy, "too many large directories are being listed; retry shortly");
                 page.permit = Some(permit.ok_or_else(busy)?);
             }
         }

@@ -6,7 +6,7 @@ use axum::response::Response;
 use dfs_client::fs::{self, DirBuilder, Filesystem};
 use dfs_proto::ids::Ino;
 
-use super::error::{Error, Kind, Result, found};
+use super::error::{Error, Kind, Result, bail, error, found};
 use super::{Call, boolean, done, snapshots};
 
 /// Returns the directory of a path. That of the root is the root.
@@ -21,6 +21,11 @@ pub(super) async fn sync(call: &Call, path: &Path) -> Result<()> {
         call.user.fs.sync_dir("/").await?;
     }
     Ok(())
+}
+
+/// Makes a change of the request's path durable, and returns the empty response that acknowledges it.
+pub(super) async fn acknowledge(call: &Call) -> Result<Response> {
+    sync(call, &call.path).await.map(|()| done())
 }
 
 /// Returns the handle and the mode for a new file or directory.
@@ -42,8 +47,7 @@ pub(super) async fn provide_parent(call: &Call, create: bool) -> Result<()> {
     match is_dir {
         Ok(true) => Ok(()),
         Err(error) if !matches!(error.errno(), libc::ENOTDIR | libc::EEXIST) => Err(error.into()),
-        _ => Err(Kind::ParentNotDirectory
-            .because(format_args!("Parent path is not a directory: {}", dir.display()))),
+        _ => Err(error!(ParentNotDirectory, "Parent path is not a directory: {}", dir.display())),
     }
 }
 
@@ -59,8 +63,7 @@ pub(super) async fn symlink(call: &Call) -> Result<Response> {
     let target = call.query.destination()?;
     provide_parent(call, call.query.flag("createparent")? == Some(true)).await?;
     call.user.fs.symlink(target, &call.path).await?;
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 pub(super) async fn rename(call: &Call) -> Result<Response> {
@@ -96,7 +99,7 @@ async fn rename_exactly(call: &Call, to: &Path, overwrite: bool) -> Result<()> {
     let (fs, from) = (&call.user.fs, &call.path);
     if from == to {
         fs.symlink_metadata(from).await?;
-        return Err(Kind::Exists.because(format_args!("cannot rename {} to itself", to.display())));
+        bail!(Exists, "cannot rename {} to itself", to.display());
     }
     let renamed = if overwrite { fs.rename(from, to).await } else { fs.rename_noreplace(from, to).await };
     renamed.map_err(rename_error)?;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::Call;
-use super::error::{Kind, Result};
+use super::error::{Result, bail};
 use crate::state::{Collection, State};
 use crate::{clock, secret};
 
@@ -138,9 +138,7 @@ impl Pending {
             }
         }
         if kept >= RECORDS_MAX {
-            return Err(
-                Kind::Busy.because("too many unfinished files have changes; close the file, then change it")
-            );
+            bail!(Busy, "too many unfinished files have changes; close the file, then change it");
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::Call;
-use super::error::{Kind, Result};
+use super::error::{Result, error};
 use super::query::invalid;
 use crate::accounts::Account;
 use crate::gateway::Gateway;
@@ -185,18 +185,13 @@ impl Call {
                 Class::User => User::from_name(&name).ok().flatten().map(|user| user.uid.as_raw()),
                 Class::Group => Group::from_name(&name).ok().flatten().map(|group| group.gid.as_raw()),
             });
-            let busy = || {
-                Kind::Busy.because("the user database of the gateway's host does not respond; give a number")
-            };
+            let busy =
+                || error!(Busy, "the user database of the gateway's host does not respond; give a number");
             id = lookup.await.ok_or_else(busy)?;
         }
-        id.filter(|id| *id != u32::MAX).ok_or_else(|| {
-            let what = if class == Class::User { "user" } else { "group" };
-            invalid(
-                parameter,
-                &format!("a number, an account or a {what} of the gateway's host, not {name:?}"),
-            )
-        })
+        let what = if class == Class::User { "user" } else { "group" };
+        let expected = || format!("a number, an account or a {what} of the gateway's host, not {name:?}");
+        id.filter(|id| *id != u32::MAX).ok_or_else(|| invalid(parameter, &expected()))
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
 
-use super::error::{Error, Kind, Result};
+use super::error::{Error, Result, bail, error};
 
 pub(super) const PREFIX: &str = "/webhdfs/v1";
 /// As `PATH_MAX` on a mount, without its final NUL.
@@ -16,8 +16,7 @@ const PATH_MAX: usize = 4095;
 /// Returns the path of the file that a URL names.
 pub(super) fn path_of_url(url_path: &str) -> Result<PathBuf> {
     let rest = url_path.strip_prefix(PREFIX).filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    let rest =
-        rest.ok_or_else(|| Kind::NotFound.because(format_args!("WebHDFS URLs start with {PREFIX}/")))?;
+    let rest = rest.ok_or_else(|| error!(NotFound, "WebHDFS URLs start with {PREFIX}/"))?;
     normalized(&Vec::from_iter(percent_decode_str(rest)))
 }
 
@@ -28,14 +27,12 @@ fn normalized(text: &[u8]) -> Result<PathBuf> {
     for name in text.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
         if matches!(name, b"." | b"..") || name.contains(&0) {
             let shown = String::from_utf8_lossy(text);
-            return Err(
-                Kind::Invalid.because(format_args!("invalid path {shown:?}: it contains ., .. or NUL"))
-            );
+            bail!(Invalid, "invalid path {shown:?}: it contains ., .. or NUL");
         }
         path.push(OsStr::from_bytes(name));
     }
     if path.as_os_str().len() > PATH_MAX {
-        return Err(Kind::Invalid.because(format_args!("invalid path: it is longer than {PATH_MAX} bytes")));
+        bail!(Invalid, "invalid path: it is longer than {PATH_MAX} bytes");
     }
     Ok(path)
 }
@@ -132,11 +129,12 @@ fn absolute(name: &str, text: &[u8]) -> Result<PathBuf> {
 }
 
 pub(super) fn invalid(name: &str, expected: &str) -> Error {
-    Kind::Invalid.because(format_args!("Invalid value for webhdfs parameter \"{name}\": expected {expected}"))
+    error!(Invalid, "Invalid value for webhdfs parameter \"{name}\": expected {expected}")
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::error::Kind;
     use super::*;
 
     #[test]

@@ -11,7 +11,7 @@ use dfs_client::fs::{File, Metadata};
 use serde_json::{Value, json};
 
 use super::Call;
-use super::error::{Kind, Result};
+use super::error::{Result, bail};
 use super::redirect::host_of;
 use crate::transfer;
 
@@ -32,8 +32,7 @@ pub(super) async fn open(call: &Call) -> Result<Response> {
     let (file, metadata, range) = open_range(call).await?;
     if range.start > range.end {
         let (path, len) = (call.path.display(), metadata.len());
-        return Err(Kind::EndOfFile
-            .because(format_args!("offset {} is beyond the {len} bytes of {path}", range.start)));
+        bail!(EndOfFile, "offset {} is beyond the {len} bytes of {path}", range.start);
     }
     if !call.is_redirected()? {
         let is_local = range.is_empty() || !call.may_use_peers();
@@ -47,7 +46,7 @@ pub(super) async fn open(call: &Call) -> Result<Response> {
         (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
         (CONTENT_DISPOSITION, HeaderValue::from_static("attachment")),
     ];
-    let mut response = Response::new(Body::from_stream(transfer::send(file, range, Some(metadata))));
+    let mut response = Response::new(Body::from_stream(transfer::send(file, range, metadata)));
     response.headers_mut().extend(headers);
     Ok(response)
 }
@@ -68,10 +67,10 @@ async fn blocks(call: &Call) -> Result<(Metadata, Vec<Block>)> {
     let size = call.user.fs.chunk_size();
     let indexes = range.start / size..range.end.div_ceil(size);
     if indexes.end - indexes.start > BLOCKS_MAX {
-        let why = format!(
+        bail!(
+            Refused,
             "the range has more than {BLOCKS_MAX} blocks; request it in parts with offset and length"
         );
-        return Err(Kind::Refused.because(why));
     }
     let chunks = file.locations(range.start, range.end - range.start).await?;
     let mut replicas: HashMap<_, _> =

@@ -62,14 +62,8 @@ impl PeerGateway {
             );
         });
         let addresses = addresses.into_iter().flatten().map(|addr| addr.ip().to_canonical()).collect();
-        Ok(PeerGateway {
-            url: url.trim_end_matches('/').to_owned(),
-            is_tls,
-            host,
-            port,
-            addresses,
-            probed: Mutex::default(),
-        })
+        let url = url.trim_end_matches('/').to_owned();
+        Ok(PeerGateway { url, is_tls, host, port, addresses, probed: Mutex::default() })
     }
 
     fn is_on(&self, host: &str) -> bool {
@@ -82,10 +76,8 @@ impl PeerGateway {
         if let Some((_, is_up)) = probed.filter(|(expiry, _)| Instant::now() < *expiry) {
             return is_up;
         }
-        let is_up = matches!(
-            timeout(PROBE_MAX, TcpStream::connect((self.host.as_str(), self.port))).await,
-            Ok(Ok(_))
-        );
+        let connect = TcpStream::connect((self.host.as_str(), self.port));
+        let is_up = matches!(timeout(PROBE_MAX, connect).await, Ok(Ok(_)));
         *probed = Some((Instant::now() + PROBE_LIFETIME, is_up));
         is_up
     }

@@ -12,7 +12,7 @@ use dfs_proto::meta::Name;
 use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, SnapshotReport};
 use serde_json::json;
 
-use super::error::{Kind, Result, found};
+use super::error::{Result, bail, error, found};
 use super::query::invalid;
 use super::{Call, done, reply};
 use crate::{clock, secret};
@@ -50,7 +50,7 @@ pub(super) async fn resolve_alias(fs: &Filesystem, path: PathBuf) -> Result<Path
 async fn directory(call: &Call) -> Result<Ino> {
     let dir = call.user.fs.metadata(&call.path).await?;
     if !dir.is_dir() {
-        return Err(Kind::Refused.because(format_args!("{} is not a directory", call.path.display())));
+        bail!(Refused, "{} is not a directory", call.path.display());
     }
     Ok(Ino(dir.ino()))
 }
@@ -66,10 +66,11 @@ pub(super) async fn check_none_below(call: &Call, dir: Ino) -> Result<()> {
     }
     // As root, because snapshots that the user cannot reach are in the way too. None of them is named.
     match call.tools().call(None, &ListSnapshots { dir, recursive: true, from: 0 }).await {
-        Ok(list) if !list.snapshots.is_empty() => Err(Kind::Snapshot.because(format_args!(
+        Ok(list) if !list.snapshots.is_empty() => Err(error!(
+            Snapshot,
             "cannot delete {}: it or a directory in it has snapshots; delete them first, with DELETESNAPSHOT",
             call.path.display()
-        ))),
+        )),
         Err(error) if error.errno() != libc::ENOENT => Err(error.into()),
         _ => Ok(()),
     }
@@ -87,7 +88,7 @@ pub(super) async fn create(call: &Call) -> Result<Response> {
     let name = call.query.bytes("snapshotname").unwrap_or(default.as_bytes());
     let token = u64::from_le_bytes(secret::random());
     let request = CreateSnapshot { root: directory(call).await?, name: Some(Name::from(name)), token };
-    call.tools().call(Some(&call.user.account), &request).await?;
+    call.call_as_user(&request).await?;
     Ok(reply(&json!({ "Path": path_of(&call.path, name).to_string_lossy() })))
 }
 
@@ -96,7 +97,7 @@ async fn all(call: &Call) -> Result<Vec<SnapshotReport>> {
     let (mut request, mut all) =
         (ListSnapshots { dir: directory(call).await?, recursive: false, from: 0 }, Vec::new());
     loop {
-        let page = call.tools().call(Some(&call.user.account), &request).await?;
+        let page = call.call_as_user(&request).await?;
         all.extend(page.snapshots);
         let Some(next) = page.next else { return Ok(all) };
         request.from = next;
@@ -108,9 +109,9 @@ pub(super) async fn delete(call: &Call) -> Result<Response> {
         call.query.bytes("snapshotname").ok_or_else(|| invalid("snapshotname", "a snapshot's name"))?;
     let Some(snapshot) = all(call).await?.into_iter().find(|snapshot| snapshot.name[..] == *name) else {
         let (dir, name) = (call.path.display(), String::from_utf8_lossy(name));
-        return Err(Kind::NotFound.because(format_args!("the snapshot {name} of {dir} does not exist")));
+        bail!(NotFound, "the snapshot {name} of {dir} does not exist");
     };
-    call.tools().call(Some(&call.user.account), &DeleteSnapshot { id: snapshot.id }).await?;
+    call.call_as_user(&DeleteSnapshot { id: snapshot.id }).await?;
     Ok(done())
 }
 

@@ -9,7 +9,7 @@ use dfs_proto::protect::{Limit, ListQuotas, ShowUsage, Subject, Usage};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::error::{Kind, Result, found};
+use super::error::{Result, bail, found};
 use super::{Call, reply};
 
 /// The most directories that wait to be visited.
@@ -46,8 +46,7 @@ pub(super) async fn content_summary(call: &Call) -> Result<Response> {
 async fn quotas(call: &Call, file: &Metadata) -> Result<Value> {
     let (ino, mut limit) = (Ino(file.ino()), Limit::default());
     if file.is_dir() && !ino.is_in_snapshot() {
-        let list =
-            call.tools().call(Some(&call.user.account), &ListQuotas::Of(Subject::Directory(ino))).await?;
+        let list = call.call_as_user(&ListQuotas::Of(Subject::Directory(ino))).await?;
         limit = list.quotas.first().map(|own| own.limit).unwrap_or_default();
     }
     let shown = |limit: Option<u64>| limit.map_or(-1, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
@@ -67,7 +66,7 @@ async fn totals(call: &Call, file: &Metadata, count_dirs: bool) -> Result<(Usage
     if ino.is_in_snapshot() {
         return walk_snapshot(call).await;
     }
-    let usage = call.tools().call(Some(&call.user.account), &ShowUsage::exact(ino, None)).await?.usage;
+    let usage = call.call_as_user(&ShowUsage::exact(ino, None)).await?.usage;
     if count_dirs { walk_dirs(call, ino, usage).await } else { Ok((usage, 0)) }
 }
 
@@ -75,15 +74,13 @@ async fn totals(call: &Call, file: &Metadata, count_dirs: bool) -> Result<(Usage
 async fn walk_dirs(call: &Call, top: Ino, mut usage: Usage) -> Result<(Usage, u64)> {
     let state = Ino(call.service.gateway.cluster.state.fs.metadata("/").await?.ino());
     let (mut queue, mut dirs) = (vec![(top, 0)], 1);
-    let visit = async |(ino, cookie): (Ino, u64)| match call
-        .tools()
-        .call(Some(&call.user.account), &ShowUsage::exact(ino, Some(cookie)))
-        .await
-    {
-        Ok(report) => Ok(Some((ino, report))),
-        Err(error) if error.errno() == libc::ENOENT => Ok(None),
-        Err(error) => Err(error),
-    };
+    let visit =
+        async |(ino, cookie): (Ino, u64)| match call.call_as_user(&ShowUsage::exact(ino, Some(cookie))).await
+        {
+            Ok(report) => Ok(Some((ino, report))),
+            Err(error) if error.errno() == libc::ENOENT => Ok(None),
+            Err(error) => Err(error),
+        };
     while !queue.is_empty() {
         let batch = queue.split_off(queue.len().saturating_sub(LOOKUPS_MAX));
         for (dir, report) in try_join_all(batch.into_iter().map(&visit)).await?.into_iter().flatten() {
@@ -134,8 +131,7 @@ fn add(usage: &mut Usage, file: &Metadata) {
 
 fn check_queue(len: usize) -> Result<()> {
     if len > QUEUE_MAX {
-        return Err(Kind::Refused
-            .because("the tree has too many directories to count; use GETQUOTAUSAGE or `dfs du`"));
+        bail!(Refused, "the tree has too many directories to count; use GETQUOTAUSAGE or `dfs du`");
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use dfs_client::fs::{Condition, File, OpenOptions, PublishOptions};
 use dfs_proto::units::IO_MAX;
 use futures_util::StreamExt;
 
-use super::error::{Error, Kind, Result, found};
+use super::error::{Error, Result, error, found};
 use super::pending::Changes;
 use super::query::{PREFIX, invalid};
 use super::redirect::ascii;
@@ -68,9 +68,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response> {
 async fn prepare(call: &Call, overwrite: bool) -> Result<bool> {
     let (fs, path) = (&call.user.fs, &call.path);
     match found(fs.metadata(path).await)? {
-        Some(old) if old.is_dir() => {
-            Err(Kind::Exists.because(format_args!("{} already exists as a directory", path.display())))
-        }
+        Some(old) if old.is_dir() => Err(error!(Exists, "{} already exists as a directory", path.display())),
         Some(_) if !overwrite => Err(exists(call)),
         Some(_) => Ok(fs.access(path, WRITE).await.map(|()| false)?),
         None => {
@@ -81,7 +79,7 @@ async fn prepare(call: &Call, overwrite: bool) -> Result<bool> {
 }
 
 fn exists(call: &Call) -> Error {
-    Kind::Exists.because(format_args!("{} already exists", call.path.display()))
+    error!(Exists, "{} already exists", call.path.display())
 }
 
 async fn publish(call: &Call, file: File, changes: Changes, overwrite: bool) -> Result<()> {

@@ -12,10 +12,10 @@ use dfs_client::fs;
 use dfs_proto::meta::SetxattrMode;
 use serde_json::json;
 
-use super::error::{Error, Kind, Result};
-use super::names::sync;
+use super::error::{Error, Result, bail, error};
+use super::names::acknowledge;
 use super::query::invalid;
-use super::{Call, done, reply};
+use super::{Call, reply};
 
 const NAME: &str = "xattr.name";
 
@@ -32,9 +32,10 @@ fn checked(name: &[u8]) -> Result<&str> {
     let name = str::from_utf8(name).ok().filter(has_namespace);
     let name = name.ok_or_else(|| invalid(NAME, "a name with a namespace, such as user.colour"))?;
     if !is_open(name) {
-        return Err(Kind::Denied.because(format_args!(
+        bail!(
+            Denied,
             "the attribute {name} is reserved; use a name that starts with user., but not with user.dfs."
-        )));
+        );
     }
     Ok(name)
 }
@@ -78,29 +79,26 @@ pub(super) async fn set(call: &Call) -> Result<Response> {
     };
     let set = call.user.fs.set_xattr_if(&call.path, name, &value.unwrap_or_default(), mode).await;
     set.map_err(|error| explain(call, name, error))?;
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 pub(super) async fn remove(call: &Call) -> Result<Response> {
     let name = checked(call.query.bytes(NAME).unwrap_or_default())?;
     call.user.fs.remove_xattr(&call.path, name).await.map_err(|error| explain(call, name, error))?;
-    sync(call, &call.path).await?;
-    Ok(done())
+    acknowledge(call).await
 }
 
 fn missing(call: &Call, name: &str) -> Error {
-    Kind::Refused.because(format_args!("{} has no attribute {name}", call.path.display()))
+    error!(Refused, "{} has no attribute {name}", call.path.display())
 }
 
 fn explain(call: &Call, name: &str, error: fs::Error) -> Error {
     let path = call.path.display();
     match error.errno() {
         libc::ENODATA => missing(call, name),
-        libc::EEXIST => Kind::Refused
-            .because(format_args!("{path} already has the attribute {name}; give the flag REPLACE")),
+        libc::EEXIST => error!(Refused, "{path} already has the attribute {name}; give the flag REPLACE"),
         libc::ERANGE => invalid(NAME, "at most 255 bytes"),
-        libc::ENOSPC => Kind::Refused.because(format_args!("{path} has no space for the attribute {name}")),
+        libc::ENOSPC => error!(Refused, "{path} has no space for the attribute {name}"),
         _ => error.into(),
     }
 }

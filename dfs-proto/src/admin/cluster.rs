@@ -7,7 +7,6 @@ use crate::ids::{
     ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, ServerNum, Term,
 };
 use crate::meta::{Attr, ServerAddr, request};
-use crate::request::{Op, Request};
 use crate::units::{ChunkIndex, ChunkSize, MasterMs};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::contents::BlockData;
 use crate::ids::{ChunkId, ChunkVersion, Ino, ServerNum};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 
 /// The progress and the findings of the comparison of replicas by content.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::control::Examined;
 use crate::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, ServerNum};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 use crate::units::{ChunkIndex, ChunkSize};
 
 /// Lists the chunks that currently have no good replica, as far as the master knows. With `ino`, it lists that file's

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// The master keeps this many events.
 pub const EVENTS_MAX: u32 = 1_000;

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ChunkId, LogIndex, ServerNum};
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// The subject of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -33,20 +32,6 @@ pub enum FindingKind {
 }
 
 impl FindingKind {
-    /// All kinds, in the order of a report.
-    pub const ALL: [FindingKind; 10] = [
-        FindingKind::Names,
-        FindingKind::File,
-        FindingKind::Chunk,
-        FindingKind::BelowGoal,
-        FindingKind::Tombstone,
-        FindingKind::Id,
-        FindingKind::Session,
-        FindingKind::Counter,
-        FindingKind::Replica,
-        FindingKind::Unknown,
-    ];
-
     /// Returns the kind's name in reports.
     #[must_use]
     pub fn name(self) -> &'static str {

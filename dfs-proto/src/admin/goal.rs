@@ -5,7 +5,6 @@ use serde_bytes::ByteBuf;
 
 use crate::ids::Ino;
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// The most replicas of a chunk, and thus the highest goal and replica limit.
 pub const GOAL_MAX: u8 = 16;

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ChunkId, Ino};
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// Lists the requests in flight in the peer's process. Both ends of every connection serve it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

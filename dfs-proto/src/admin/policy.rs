@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ChunkId, Ino};
 use crate::meta::request;
-use crate::request::{Op, Request};
 use crate::units::{ChunkIndex, Timespec};
 use crate::words::path_in_words;
 

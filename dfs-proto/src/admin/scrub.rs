@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::control::ScrubReport;
 use crate::ids::ServerNum;
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// Requests the progress and findings of all scrubs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

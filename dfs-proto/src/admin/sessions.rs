@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{OsBootId, SessionId};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 
 /// Lists all sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

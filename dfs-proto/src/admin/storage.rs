@@ -8,7 +8,6 @@ use super::{Goal, GoalSet, ReplicaReport, SetGoal};
 use crate::coding::{Code, Shape};
 use crate::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 use crate::words::duration_in_words;
 

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::admin::OrderReport;
 use crate::ids::{ChunkId, Ino, ServerNum};
 use crate::meta::request;
-use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
 /// Most chunks in one reply or one deletion request.

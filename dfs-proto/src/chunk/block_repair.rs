@@ -7,7 +7,6 @@ use super::{Member, Range};
 use crate::checksum::{HOLE, LOST};
 use crate::ids::{ChunkId, ChunkVersion};
 use crate::meta::request;
-use crate::request::{Op, Request};
 use crate::units::BLOCK_SIZE;
 
 /// Member to primary, one-way: requests the repair of blocks that do not match their checksums. It is repeated while

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::{Capability, Range};
 use crate::ids::{OpId, ServerNum};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 use crate::units::MasterMs;
 
 /// Client to the primary of a chunk whose file exists: read `range.len` bytes from the source and write them to

@@ -107,12 +107,7 @@ pub fn bytes_read(reply: &Frame, range: Range) -> Option<Bytes> {
 /// Returns `len` zeros without allocating. `len` must not exceed [`IO_MAX`].
 #[must_use]
 pub fn zeros(len: u32) -> Bytes {
-    Bytes::from_static(&ZEROS[..usize_of(len)])
-}
-
-fn usize_of(len: u32) -> usize {
-    // No supported platform has pointers of less than 32 bits.
-    usize::try_from(len).unwrap_or(usize::MAX)
+    Bytes::from_static(&ZEROS[..len as usize])
 }
 
 /// Returns whether the blocks in `data` match `crcs`. The last block may be short.
@@ -125,8 +120,8 @@ fn blocks_match(data: &[u8], crcs: &[u8]) -> bool {
 }
 
 fn extract_range(blocks: &Bytes, range: Range) -> Bytes {
-    let skip = usize_of(range.offset % BLOCK_SIZE);
-    let len = usize_of(range.len);
+    let skip = (range.offset % BLOCK_SIZE) as usize;
+    let len = range.len as usize;
     let have = blocks.slice(skip.min(blocks.len())..(skip + len).min(blocks.len()));
     if have.len() == len {
         return have;

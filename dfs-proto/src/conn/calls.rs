@@ -71,7 +71,7 @@ impl std::fmt::Debug for Step {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Calls {
     /// Held only for a few loads and stores. No other lock is taken under it.
     table: Mutex<Table>,
@@ -79,7 +79,7 @@ pub(crate) struct Calls {
     sweep: Notify,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Table {
     slots: Vec<Slot>,
     free: Vec<usize>,
@@ -144,17 +144,6 @@ pub(crate) struct Pending<'a> {
 }
 
 impl Calls {
-    pub(crate) fn new() -> Calls {
-        let table = Table {
-            slots: Vec::new(),
-            free: Vec::new(),
-            next_sweep: None,
-            newest_replied: None,
-            closed: false,
-        };
-        Calls { table: Mutex::new(table), sweep: Notify::new() }
-    }
-
     /// Allocates a slot for a call.
     pub(crate) fn start(
         &self,
@@ -340,7 +329,7 @@ mod tests {
 
     /// Returns after how many seconds a call fails, if the connection makes progress for `moving_s`.
     fn fails_after((op, timeouts): (Op, Timeouts), moving_s: u64, replied_s: Option<u64>) -> u64 {
-        let (calls, began) = (Calls::new(), Instant::now());
+        let (calls, began) = (Calls::default(), Instant::now());
         let start = |s| {
             calls.start(timeouts, Entry::new(op, &[], began + Duration::from_secs(s), None), None).unwrap()
         };

@@ -61,14 +61,8 @@ impl Channel {
     pub(super) fn new(stream: Stream) -> io::Result<Channel> {
         stream.set_options()?;
         let (read, write) = stream.split()?;
-        Ok(Channel {
-            read,
-            write,
-            decoder: Decoder::new(Limits::HANDSHAKE),
-            tls: None,
-            peeked: None,
-            received: 0,
-        })
+        let decoder = Decoder::new(Limits::HANDSHAKE);
+        Ok(Channel { read, write, decoder, tls: None, peeked: None, received: 0 })
     }
 
     /// Waits for the first byte of an accepted stream, and returns whether it begins a TLS handshake.

@@ -27,8 +27,8 @@ const REPORT_MAX: usize = 1000;
 /// All connections of this process. Locked only to register a connection or to build a report, and never with another
 /// lock.
 static CONNS: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
-/// The most recent slow requests. Never locked together with another lock.
-static RECENT_SLOW: Mutex<VecDeque<SlowRequest>> = Mutex::new(VecDeque::new());
+/// The most recent slow requests, with the times at which they ended. Never locked together with another lock.
+static RECENT_SLOW: Mutex<VecDeque<(Flight, Instant)>> = Mutex::new(VecDeque::new());
 /// An additional source of requests in flight; see [`tell_more`].
 static EXTRA_SOURCE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
 
@@ -58,24 +58,10 @@ impl Subject {
 
 /// Returns the first field of a MessagePack map with named fields, if it is an unsigned number.
 fn first_number(meta: &[u8]) -> Option<u64> {
-    let (head, rest) = meta.split_first()?;
-    if !(0x81..=0x8f).contains(head) {
-        return None;
-    }
-    let (name, rest) = rest.split_first()?;
-    if !(0xa0..=0xbf).contains(name) {
-        return None;
-    }
-    let (mark, rest) = rest.get(usize::from(name & 0x1f)..)?.split_first()?;
-    let len = match mark {
-        0..=0x7f => return Some(u64::from(*mark)),
-        0xcc => 1,
-        0xcd => 2,
-        0xce => 4,
-        0xcf => 8,
-        _ => return None,
-    };
-    Some(rest.get(..len)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    let [0x81..=0x8f, name @ 0xa0..=0xbf, rest @ ..] = meta else { return None };
+    let mut value = rest.get(usize::from(name & 0x1f)..)?;
+    let is_unsigned = matches!(value.first()?, 0..=0x7f | 0xcc..=0xcf);
+    if is_unsigned { rmp::decode::read_int(&mut value).ok() } else { None }
 }
 
 /// Returns whether the operation lists requests in flight. It is then left out, because it would always list itself.
@@ -122,14 +108,8 @@ impl Entry {
         if recent.len() >= RECENT_SLOW_MAX {
             recent.pop_front();
         }
-        recent.push_back(SlowRequest { flight, at: now });
+        recent.push_back((flight, now));
     }
-}
-
-#[derive(Debug)]
-struct SlowRequest {
-    flight: Flight,
-    at: Instant,
 }
 
 /// Requests of one peer that are being served.
@@ -148,16 +128,12 @@ struct Table {
 impl Serving {
     pub(crate) fn begin(&self, entry: Entry) -> usize {
         let mut table = self.table.lock();
-        match table.free.pop() {
-            Some(at) => {
-                table.slots[at] = Some(entry);
-                at
-            }
-            None => {
-                table.slots.push(Some(entry));
-                table.slots.len() - 1
-            }
+        if let Some(at) = table.free.pop() {
+            table.slots[at] = Some(entry);
+            return at;
         }
+        table.slots.push(Some(entry));
+        table.slots.len() - 1
     }
 
     pub(crate) fn end(&self, at: usize) -> Option<Entry> {
@@ -169,29 +145,6 @@ impl Serving {
 
     fn entries(&self) -> Vec<Entry> {
         self.table.lock().slots.iter().flatten().copied().collect()
-    }
-}
-
-/// A connection's request tracking in isolation, for the benchmark of its cost.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct Book {
-    serving: Serving,
-    peer: PeerInfo,
-}
-
-impl Book {
-    #[must_use]
-    pub fn of(peer: PeerInfo) -> Book {
-        Book { serving: Serving::default(), peer }
-    }
-
-    /// Performs all tracking for one served request, from its arrival to its reply.
-    pub fn request(&self, op: Op, meta: &[u8]) {
-        let slot = self.serving.begin(Entry::new(op, meta, Instant::now(), Some(Trace::new())));
-        if let Some(entry) = self.serving.end(slot) {
-            entry.complete(Side::Serves, &self.peer);
-        }
     }
 }
 
@@ -218,12 +171,12 @@ pub fn in_flight(request: &InFlight) -> Flights {
     let mut flights = EXTRA_SOURCE.get().map_or_else(Vec::new, |more| more());
     for inner in conns {
         let age = |entry: &Entry| now.saturating_duration_since(entry.began);
-        let served = inner.serving_now.entries();
-        let served = served.iter().filter(|entry| !is_introspection(entry.op));
-        flights.extend(served.map(|entry| entry.flight(Side::Serves, &inner.peer, age(entry))));
-        let called = inner.calls.entries();
-        let called = called.iter().filter(|entry| !is_introspection(entry.op));
-        flights.extend(called.map(|entry| entry.flight(Side::Calls, &inner.peer, age(entry))));
+        for (side, entries) in
+            [(Side::Serves, inner.serving_now.entries()), (Side::Calls, inner.calls.entries())]
+        {
+            let listed = entries.iter().filter(|entry| !is_introspection(entry.op));
+            flights.extend(listed.map(|entry| entry.flight(side, &inner.peer, age(entry))));
+        }
     }
     flights.retain(|flight| flight.age_us >= request.min_us);
     flights.sort_by_key(|flight| std::cmp::Reverse(flight.age_us));
@@ -231,13 +184,8 @@ pub fn in_flight(request: &InFlight) -> Flights {
     flights.truncate(most);
     let ended_ms =
         |at: Instant| u64::try_from(now.saturating_duration_since(at).as_millis()).unwrap_or(u64::MAX);
-    let slow = RECENT_SLOW
-        .lock()
-        .iter()
-        .rev()
-        .take(most)
-        .map(|recent| Flight { ended_ms: Some(ended_ms(recent.at)), ..recent.flight.clone() })
-        .collect();
+    let ended = |(flight, at): &(Flight, Instant)| Flight { ended_ms: Some(ended_ms(*at)), ..flight.clone() };
+    let slow = RECENT_SLOW.lock().iter().rev().take(most).map(ended).collect();
     Flights { count, flights, slow }
 }
 

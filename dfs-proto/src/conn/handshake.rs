@@ -19,7 +19,7 @@ use crate::status::Status;
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 
 /// A listener's admission rules, handshake reply and handler.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Acceptor {
     /// The reply to an accepted HELLO. Peers must belong to its cluster, and its keyring authenticates them.
     pub welcome: Welcome,
@@ -27,15 +27,6 @@ pub struct Acceptor {
     pub roles: RoleSet,
     /// Serves the accepted connections; [`Conn::peer`](crate::conn::Conn::peer) tells them apart.
     pub handler: Arc<dyn Handler>,
-}
-
-impl std::fmt::Debug for Acceptor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Acceptor")
-            .field("welcome", &self.welcome)
-            .field("roles", &self.roles)
-            .finish_non_exhaustive()
-    }
 }
 
 fn conn_error(addr: &PeerAddr, failure: Failure) -> ConnError {

@@ -4,10 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::conn::Keyring;
 use crate::ids::{BootId, ClusterId, ServerNum};
-use crate::meta::Creds;
+use crate::meta::{Creds, request};
 use crate::previous;
 use crate::relay::Relayed;
-use crate::request::{Op, Request};
 
 /// The protocol level of this build. A release that changes the protocol raises it.
 pub const LEVEL: u16 = 6;
@@ -77,12 +76,7 @@ impl RoleSet {
     }
 
     const fn bit(role: Role) -> u8 {
-        match role {
-            Role::Client => 1,
-            Role::ChunkServer => 1 << 1,
-            Role::Master => 1 << 2,
-            Role::Tool => 1 << 3,
-        }
+        1 << role as u8
     }
 }
 
@@ -105,16 +99,13 @@ pub struct Hello {
     #[serde(flatten, skip_deserializing)]
     pub previous: previous::Handshake,
     /// Its cluster; `None` if it is joining one and does not know the ID yet.
-    #[serde(default)]
     pub cluster: Option<ClusterId>,
     pub role: Role,
     /// Its name for display, such as a host name or a mount point.
     pub name: String,
     /// A chunk server's number, once it has one.
-    #[serde(default)]
     pub server: Option<ServerNum>,
     /// The incarnation of its process.
-    #[serde(default)]
     pub boot: Option<BootId>,
     /// Its release, for display.
     pub version: Option<String>,
@@ -134,6 +125,7 @@ pub struct Hello {
     #[serde(skip)]
     pub target: Target,
 }
+request!(Hello => Welcome);
 
 impl Hello {
     /// Returns a HELLO with this build's level and version.
@@ -181,7 +173,6 @@ pub struct Welcome {
     /// Its name for display.
     pub name: String,
     /// A chunk server's number, once it has one.
-    #[serde(default)]
     pub server: Option<ServerNum>,
     /// The incarnation of its process.
     pub boot: BootId,
@@ -213,11 +204,6 @@ impl Welcome {
             keyring: Keyring::default(),
         }
     }
-}
-
-impl Request for Hello {
-    const OP: Op = Op::Hello;
-    type Reply = Welcome;
 }
 
 /// Returns this machine's host name, from which processes derive the names that they announce.

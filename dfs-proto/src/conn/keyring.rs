@@ -10,7 +10,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use self::members::Configured;
@@ -71,17 +71,14 @@ impl Keyring {
     fn new(store: Option<Box<dyn CredentialStore>>, configs: Option<Arc<Configs>>) -> Keyring {
         let mode = if configs.is_some() { Mode::Secure } else { Mode::Open };
         let trust = watch::Sender::new(Arc::new(Trust { mode, ..Trust::default() }));
-        Keyring(Some(Arc::new(Shared {
-            store,
-            current: Mutex::new(Current { configs, ..Current::default() }),
-            trust,
-        })))
+        let current = Mutex::new(Current { configs, ..Current::default() });
+        Keyring(Some(Arc::new(Shared { store, current, trust })))
     }
 
     /// Reads the store again. A failure is logged, and leaves the previous credential in use.
     pub fn reload(&self) {
         let Some((shared, store)) = self.0.as_ref().zip(self.store()) else { return };
-        let mut current = shared.current();
+        let mut current = shared.current.lock();
         match load(store, current.configs.as_ref()) {
             Ok(loaded) => {
                 current.configs = loaded.or(current.configs.take());
@@ -110,13 +107,13 @@ impl Keyring {
     /// Returns the credential's export. It is known once the leader has been reached, and unlimited before.
     #[must_use]
     pub fn export(&self) -> Export {
-        self.0.as_ref().map(|shared| shared.current().export).unwrap_or_default()
+        self.0.as_ref().map(|shared| shared.current.lock().export).unwrap_or_default()
     }
 
     /// Returns the groups that belong to [`Keyring::export`].
     #[must_use]
     pub fn squash_groups(&self) -> SquashGroups {
-        self.0.as_ref().map(|shared| shared.current().squash_groups).unwrap_or_default()
+        self.0.as_ref().map(|shared| shared.current.lock().squash_groups).unwrap_or_default()
     }
 
     #[must_use]
@@ -152,7 +149,7 @@ impl Keyring {
 
     pub(super) fn set_export(&self, export: Export, squash_groups: SquashGroups) {
         if let Some(shared) = &self.0 {
-            let mut current = shared.current();
+            let mut current = shared.current.lock();
             (current.export, current.squash_groups) = (export, squash_groups);
         }
     }
@@ -174,13 +171,7 @@ impl Keyring {
     }
 
     fn configs(&self) -> Option<Arc<Configs>> {
-        self.0.as_ref()?.current().configs.clone()
-    }
-}
-
-impl Shared {
-    fn current(&self) -> MutexGuard<'_, Current> {
-        self.current.lock()
+        self.0.as_ref()?.current.lock().configs.clone()
     }
 }
 

@@ -162,7 +162,7 @@ impl Listener {
 async fn supervise(stream: Stream, acceptor: Arc<Acceptor>, admission: Admission) {
     let activity = &admission.activity;
     // Boxed so that its buffers are freed after the handshake.
-    let handshake = Box::pin(Conn::accept_tracked(stream, &acceptor, Some(Arc::clone(activity))));
+    let handshake = Box::pin(Conn::accept(stream, &acceptor, Arc::clone(activity)));
     let accepted = tokio::select! {
         accepted = handshake => accepted,
         () = activity.evicted() => return,

@@ -70,7 +70,7 @@ impl fmt::Display for MasterList {
 }
 
 /// How to connect to the leader.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct LeaderDial {
     pub hello: Hello,
     /// Serves the leader's requests.
@@ -91,12 +91,6 @@ impl LeaderDial {
     }
 }
 
-impl fmt::Debug for LeaderDial {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeaderDial").field("hello", &self.hello).finish_non_exhaustive()
-    }
-}
-
 /// The configured addresses of the masters, and those learned from a leader. Clones share the learned addresses, and a
 /// credential keeps them for later processes.
 #[derive(Clone, Debug)]
@@ -109,16 +103,7 @@ pub struct Masters {
 impl Masters {
     #[must_use]
     pub fn new(configured: MasterList) -> Masters {
-        Masters {
-            configured,
-            standby: LatestStandby::default(),
-            learned: Arc::new(watch::Sender::new(Vec::new())),
-        }
-    }
-
-    #[must_use]
-    pub fn configured(&self) -> &MasterList {
-        &self.configured
+        Masters { configured, standby: LatestStandby::default(), learned: Arc::default() }
     }
 
     /// Replaces the learned members, for example with a saved list. An empty list is ignored: a master that was taken out
@@ -162,12 +147,8 @@ impl Masters {
         if let Some(view) = leader.view() {
             self.learn_from(&leader, &view, &hello);
             if dial.follow {
-                tokio::spawn(self.clone().follow(
-                    leader,
-                    view,
-                    LeaderDial { hello, ..dial.clone() },
-                    standby,
-                ));
+                let dial = LeaderDial { hello, ..dial.clone() };
+                tokio::spawn(self.clone().follow(leader, view, dial, standby));
             }
         }
         Ok(connected)

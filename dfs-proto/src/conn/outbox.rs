@@ -95,7 +95,7 @@ pub(crate) struct Outbox {
     writer: Part,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     phase: Phase,
     /// No more frames are accepted. The socket is shut down for writing once the queue is empty.
@@ -107,9 +107,10 @@ struct State {
     spare: VecDeque<WireFrame>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Phase {
     /// No thread is writing. The queue is empty or corked.
+    #[default]
     Idle,
     /// A thread is writing, and will also send the queued frames.
     Writing,
@@ -128,17 +129,10 @@ struct Batch {
 
 impl Outbox {
     pub(crate) fn new(conn: u64, write: WriteHalf, sent: Option<Arc<AtomicU64>>) -> Outbox {
-        let state = State {
-            phase: Phase::Idle,
-            ending: false,
-            closing: false,
-            queue: Batch::default(),
-            spare: VecDeque::new(),
-        };
         Outbox {
             conn,
             write,
-            state: Mutex::new(state),
+            state: Mutex::default(),
             bytes: AtomicUsize::new(0),
             sent,
             space: Notify::new(),
@@ -153,44 +147,27 @@ impl Outbox {
 
     /// Queues a frame. Also writes the queue, unless another thread is writing or the connection is corked.
     pub(crate) fn send(&self, frame: WireFrame) -> SendOutcome {
-        let batch = {
-            let mut state = self.state.lock();
-            if state.phase == Phase::Closed || state.ending {
-                return SendOutcome::Closed;
-            }
-            let queued = self.bytes.fetch_add(frame.len(), Ordering::Relaxed) + frame.len();
-            state.queue.frames.push_back(frame);
-            let corked = CORKED.get() == self.conn && queued < CORK_MAX;
-            if state.phase != Phase::Idle || corked {
-                return SendOutcome::Done;
-            }
-            state.start_writing()
-        };
-        self.write_out(batch)
+        let mut state = self.state.lock();
+        if state.phase == Phase::Closed || state.ending {
+            return SendOutcome::Closed;
+        }
+        let queued = self.bytes.fetch_add(frame.len(), Ordering::Relaxed) + frame.len();
+        state.queue.frames.push_back(frame);
+        let corked = CORKED.get() == self.conn && queued < CORK_MAX;
+        if state.phase == Phase::Idle && !corked { self.write_out(state) } else { SendOutcome::Done }
     }
 
     /// Writes the corked frames.
     pub(crate) fn flush(&self) -> SendOutcome {
-        let batch = {
-            let mut state = self.state.lock();
-            if state.phase != Phase::Idle || state.queue.frames.is_empty() {
-                return SendOutcome::Done;
-            }
-            state.start_writing()
-        };
-        self.write_out(batch)
+        let state = self.state.lock();
+        let is_corked = state.phase == Phase::Idle && !state.queue.frames.is_empty();
+        if is_corked { self.write_out(state) } else { SendOutcome::Done }
     }
 
     /// Continues writing once the socket is writable again. The flusher calls this.
     pub(crate) fn resume(&self) -> SendOutcome {
-        let batch = {
-            let mut state = self.state.lock();
-            if state.phase != Phase::Blocked {
-                return SendOutcome::Done;
-            }
-            state.start_writing()
-        };
-        self.write_out(batch)
+        let state = self.state.lock();
+        if state.phase == Phase::Blocked { self.write_out(state) } else { SendOutcome::Done }
     }
 
     /// Stops accepting frames, and shuts the socket down for writing once the queue is empty.
@@ -208,15 +185,12 @@ impl Outbox {
 
     /// Stops accepting frames, and writes the queue once. The thread that does so gets [`SendOutcome::Broken`].
     pub(crate) fn flush_and_close(&self) -> SendOutcome {
-        let batch = {
-            let mut state = self.state.lock();
-            (state.ending, state.closing) = (true, true);
-            match state.phase {
-                Phase::Writing | Phase::Closed => return SendOutcome::Done,
-                Phase::Idle | Phase::Blocked => state.start_writing(),
-            }
-        };
-        self.write_out(batch)
+        let mut state = self.state.lock();
+        (state.ending, state.closing) = (true, true);
+        match state.phase {
+            Phase::Writing | Phase::Closed => SendOutcome::Done,
+            Phase::Idle | Phase::Blocked => self.write_out(state),
+        }
     }
 
     /// Drops the queue and shuts the socket down in both directions.
@@ -267,8 +241,12 @@ impl Outbox {
         }
     }
 
-    /// Writes `batch` and any frames that are queued meanwhile.
-    fn write_out(&self, mut batch: Batch) -> SendOutcome {
+    /// Takes the queue and releases the lock. Then writes those frames, and any that are queued meanwhile.
+    fn write_out(&self, mut state: MutexGuard<'_, State>) -> SendOutcome {
+        state.phase = Phase::Writing;
+        let next = Batch { frames: std::mem::take(&mut state.spare), offset: 0 };
+        let mut batch = std::mem::replace(&mut state.queue, next);
+        drop(state);
         let _running = self.writer.enter();
         for _ in 0..BATCHES {
             match self.write_batch(&mut batch) {
@@ -344,12 +322,6 @@ impl State {
             return Some(SendOutcome::Closed);
         }
         self.closing.then(|| SendOutcome::Broken(io::Error::other("closed by this end")))
-    }
-
-    fn start_writing(&mut self) -> Batch {
-        self.phase = Phase::Writing;
-        let next = Batch { frames: std::mem::take(&mut self.spare), offset: 0 };
-        std::mem::replace(&mut self.queue, next)
     }
 }
 

@@ -21,6 +21,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Dials on demand and caches live connections.
+#[derive(Debug)]
 pub struct Pool {
     handler: Arc<dyn Handler>,
     limit: Duration,
@@ -29,12 +30,14 @@ pub struct Pool {
     peers: Mutex<HashMap<PeerAddr, Arc<Peer>>>,
 }
 
+#[derive(Debug)]
 struct Peer {
     link: Mutex<Link>,
     /// Held while dialling.
     dial: Arc<tokio::sync::Mutex<Failures>>,
 }
 
+#[derive(Debug)]
 enum Link {
     None,
     /// The connection may have broken since.
@@ -44,12 +47,13 @@ enum Link {
 }
 
 /// The recent failed dials of an address.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Failures {
     consecutive: u32,
     last: Option<Failure>,
 }
 
+#[derive(Debug)]
 struct Failure {
     at: Instant,
     backoff: Duration,
@@ -195,17 +199,13 @@ impl Peer {
     /// Stores the connection, or closes it if the address was removed from the pool.
     fn store(&self, conn: Conn) -> Option<()> {
         let mut link = self.link.lock();
-        match &*link {
-            Link::None | Link::Connected(_) => {
-                *link = Link::Connected(Arc::new(Bulk::new(conn)));
-                Some(())
-            }
-            Link::Removed => {
-                drop(link);
-                conn.close();
-                None
-            }
+        if matches!(*link, Link::Removed) {
+            drop(link);
+            conn.close();
+            return None;
         }
+        *link = Link::Connected(Arc::new(Bulk::new(conn)));
+        Some(())
     }
 }
 
@@ -225,11 +225,5 @@ impl Failures {
         }
         let retry_in = last.backoff.saturating_sub(last.at.elapsed());
         (!retry_in.is_zero()).then(|| ConnError::BackedOff { retry_in, last: Box::new(last.error.clone()) })
-    }
-}
-
-impl std::fmt::Debug for Pool {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pool").field("limit", &self.limit).finish_non_exhaustive()
     }
 }

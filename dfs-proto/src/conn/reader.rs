@@ -17,6 +17,7 @@ use crate::conn::{Conn, Handler, Inner, Responder, tcp_stats};
 use crate::frame::{Decoder, Frame, Outgoing};
 use crate::header::{CallId, Flags, FrameError};
 use crate::request::Op;
+use crate::request::columns::callers;
 use crate::security::{self, Authn};
 use crate::status::Status;
 use crate::{previous, trace};
@@ -120,12 +121,8 @@ impl Reader {
         if self.joiner_frames > JOINER_FRAMES_MAX {
             self.conn.close();
         } else if header.flags.contains(Flags::CLOSING) {
-            log::info!(
-                "{} closed the connection: {}: {:?}",
-                self.conn.peer().addr,
-                header.status,
-                frame.detail()
-            );
+            let addr = &self.conn.peer().addr;
+            log::info!("{addr} closed the connection: {}: {:?}", header.status, frame.detail());
             self.conn.close();
         } else if header.is_reply() {
             self.conn.inner.calls.complete(frame);
@@ -144,10 +141,8 @@ impl Reader {
         } else if !security::allows(self.conn.peer().authn, header.op) {
             reply.fail(Status::WrongRole, &denial(self.conn.peer().authn, header.op));
         } else if header.status == Status::UnknownOp {
-            reply.fail(
-                Status::UnknownOp,
-                "the server runs an older release than the caller; upgrade the server",
-            );
+            let detail = "the server runs an older release than the caller; upgrade the server";
+            reply.fail(Status::UnknownOp, detail);
         } else if let Some(why) = previous::refusal(self.conn.peer(), &frame) {
             if !std::mem::replace(&mut self.has_refused, true) {
                 log::warn!("refused {}: {why}", self.conn.peer().addr);
@@ -180,23 +175,19 @@ impl Reader {
 
 /// Explains why the table of operations denies a request.
 fn denial(peer: Authn, op: Op) -> String {
-    match peer.role() {
-        Some(role) => {
-            let needed = match security::allows(Authn::LocalAdmin, op) {
-                true if op.row().callers & crate::request::columns::callers::MONITOR != 0 => {
-                    "a monitor or an admin credential"
-                }
-                true => "an admin credential",
-                false => "another role",
-            };
-            format!(
-                "a {role} credential lacks the right for this request ({op:?}); it needs {needed}, named with --credential"
-            )
-        }
-        None => format!(
+    let Some(role) = peer.role() else {
+        return format!(
             "{op:?} needs a credential; name one with --credential, or secure an open cluster with `dfs secure begin`"
-        ),
-    }
+        );
+    };
+    let needed = match security::allows(Authn::LocalAdmin, op) {
+        true if op.row().callers & callers::MONITOR != 0 => "a monitor or an admin credential",
+        true => "an admin credential",
+        false => "another role",
+    };
+    format!(
+        "a {role} credential lacks the right for this request ({op:?}); it needs {needed}, named with --credential"
+    )
 }
 
 /// Discards input until the peer closes, for at most [`LINGER`] and [`LINGER_BYTES`].
@@ -215,17 +206,10 @@ pub(super) async fn linger(read: &mut ReadHalf) {
     drop(timeout(LINGER, drain).await);
 }
 
-/// A guard for a period in which the socket is full. It notifies the handler on creation and on drop.
+/// Tells the handler on drop that a period in which the socket was full has ended.
 struct Blocked<'a> {
     conn: &'a Conn,
     handler: &'a dyn Handler,
-}
-
-impl<'a> Blocked<'a> {
-    fn new(conn: &'a Conn, handler: &'a dyn Handler) -> Blocked<'a> {
-        handler.blocked(conn);
-        Blocked { conn, handler }
-    }
 }
 
 impl Drop for Blocked<'_> {
@@ -240,7 +224,8 @@ pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
     let inner = &conn.inner;
     loop {
         inner.outbox.flusher_wanted().await;
-        let _blocked = Blocked::new(&conn, &*handler);
+        handler.blocked(&conn);
+        let _blocked = Blocked { conn: &conn, handler: &*handler };
         loop {
             if inner.is_closed() {
                 return;

@@ -58,19 +58,13 @@ impl Stream {
 
     /// Disables Nagle's algorithm, so that small replies are sent at once, and enables the detection of vanished peers.
     pub(crate) fn set_options(&self) -> io::Result<()> {
-        match self {
-            Stream::Tcp(stream) => {
-                stream.set_nodelay(true)?;
-                let fd = stream.as_fd();
-                sockopt::set_socket_keepalive(fd, true)?;
-                sockopt::set_tcp_keepidle(fd, KEEPALIVE_IDLE)?;
-                sockopt::set_tcp_keepintvl(fd, KEEPALIVE_IDLE)?;
-                sockopt::set_tcp_keepcnt(fd, KEEPALIVE_PROBES)?;
-                sockopt::set_tcp_user_timeout(fd, UNACKED_MAX_MS)?;
-                Ok(())
-            }
-            Stream::Unix(_) => Ok(()),
-        }
+        let Stream::Tcp(stream) = self else { return Ok(()) };
+        stream.set_nodelay(true)?;
+        sockopt::set_socket_keepalive(stream, true)?;
+        sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+        sockopt::set_tcp_keepintvl(stream, KEEPALIVE_IDLE)?;
+        sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
+        Ok(sockopt::set_tcp_user_timeout(stream, UNACKED_MAX_MS)?)
     }
 
     /// Returns the peer's address.
@@ -106,18 +100,6 @@ impl Stream {
                 (ReadHalf::Unix(Arc::clone(&socket)), WriteHalf::Unix(socket))
             }
         })
-    }
-}
-
-impl From<TcpStream> for Stream {
-    fn from(stream: TcpStream) -> Stream {
-        Stream::Tcp(stream)
-    }
-}
-
-impl From<UnixStream> for Stream {
-    fn from(stream: UnixStream) -> Stream {
-        Stream::Unix(stream)
     }
 }
 

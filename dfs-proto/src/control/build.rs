@@ -8,7 +8,6 @@ use crate::coding::Shape;
 use crate::ids::{ChunkId, ChunkVersion, Term};
 use crate::meta::request;
 use crate::note::FileNote;
-use crate::request::{Op, Request};
 
 /// Master to chunk server: compute a product from data on other servers, and store it as a durable, finalized replica.
 ///

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::contents::{BlockData, BlockHash, BlockSet, ContentHash};
 use crate::ids::{ChunkId, ChunkVersion, Term};
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// The part of a fenced replica's state that can prove it equal to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

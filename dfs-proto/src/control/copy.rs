@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::checksum::{Crc, crc32c};
 use crate::ids::{Generation, LogIndex, NodeId, Term};
 use crate::meta::request;
-use crate::request::{Op, Request};
 use crate::units::ChunkSize;
 
 /// Lists the master's snapshots and log segments. It is refused during a hold, because the log may be the wrong one.

@@ -37,13 +37,11 @@ pub struct DiskReport {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_budget: bool,
     /// The versions of a chunk share their unchanged blocks on it. `None` from a release that does not report this.
-    #[serde(default)]
     pub reflinks: Option<bool>,
     /// Its filesystem compresses data.
     #[serde(default)]
     pub compresses: bool,
     /// Whether its device is encrypted; `None` if unknown.
-    #[serde(default)]
     pub encrypted: Option<bool>,
 }
 
@@ -94,12 +92,6 @@ pub struct DiskOrders {
     pub budget_bytes: u64,
     /// The disks whose drain must start (true) or end. Repeated until the server's report agrees.
     pub drains: Vec<(DiskId, bool)>,
-}
-
-impl DiskOrders {
-    pub(super) fn is_empty(&self) -> bool {
-        *self == DiskOrders::default()
-    }
 }
 
 #[cfg(test)]

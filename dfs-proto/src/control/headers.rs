@@ -7,7 +7,6 @@ use crate::checksum::Crc;
 use crate::ids::ChunkId;
 use crate::listing::{CopyAbout, ListedDisk, ListedReplica};
 use crate::meta::request;
-use crate::request::{Op, Request};
 
 /// Lists the replicas on one disk, starting at the chunk `from`. It is refused while the server holds a lease, because
 /// a lease shows that the namespace is not lost.

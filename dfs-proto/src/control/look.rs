@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::ReplicaClass;
 use crate::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, Seq, Term};
 use crate::meta::request;
-use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
 /// Lists a server's replicas, starting at the chunk `from`. The server checks for each file on disk, not in memory.

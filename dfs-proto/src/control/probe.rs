@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{BootId, ServerNum};
-use crate::request::{Op, Request};
+use crate::meta::request;
 
 /// Maximum number of servers in one [`ProbePeers`].
 pub const PROBES_MAX: usize = 256;
@@ -16,11 +16,7 @@ pub struct ProbePeers {
     /// The addresses come from the master, never from the caller.
     pub servers: Vec<ServerNum>,
 }
-
-impl Request for ProbePeers {
-    const OP: Op = Op::ServerList;
-    type Reply = PeerProbes;
-}
+request!(ProbePeers as ServerList => PeerProbes);
 
 /// The reply to [`ProbePeers`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ChunkId, DiskId, Term};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 
 /// Part of every heartbeat. The counters begin at the server's start.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -81,67 +81,41 @@ impl Decoder {
             self.missing = 0;
             let Some(raw) = RawHeader::at_start_of(&self.buf) else { return Ok(None) };
             let header = raw.check(self.limits)?;
-            let (meta_len, payload_len) = (length(header.meta_len), length(header.payload_len));
-            if payload_len < DIRECT_MIN {
-                return self.small_frame(&raw, header, meta_len, payload_len);
-            }
-            if !self.has_buffered(HEADER_LEN + meta_len) {
+            let (meta_len, payload_len) = (header.meta_len as usize, header.payload_len as usize);
+            let is_small = payload_len < DIRECT_MIN;
+            let needed = HEADER_LEN + meta_len + if is_small { payload_len } else { 0 };
+            self.missing = needed.saturating_sub(self.buf.len());
+            if self.missing > 0 {
                 return Ok(None);
             }
-            self.start_large(&raw, header, meta_len, payload_len)?;
+            raw.check_crc(&self.buf[HEADER_LEN..HEADER_LEN + meta_len])?;
+            self.buf.advance(HEADER_LEN);
+            let meta = self.take(meta_len);
+            if is_small {
+                self.read_next = READ_SMALL;
+                return Ok(Some(Frame { header, meta, payload: self.take(payload_len) }));
+            }
+            self.start_large(header, meta, payload_len);
         }
         Ok(self.finished_large())
     }
 
-    /// Returns whether the shared buffer has at least `len` bytes, and records how many are missing.
-    fn has_buffered(&mut self, len: usize) -> bool {
-        self.missing = len.saturating_sub(self.buf.len());
-        self.missing == 0
+    /// Removes `len` bytes from the shared buffer. An empty result does not keep that buffer alive.
+    fn take(&mut self, len: usize) -> Bytes {
+        if len == 0 { Bytes::new() } else { self.buf.split_to(len).freeze() }
     }
 
-    fn small_frame(
-        &mut self,
-        raw: &RawHeader,
-        header: Header,
-        meta_len: usize,
-        payload_len: usize,
-    ) -> Result<Option<Frame>, FrameError> {
-        if !self.has_buffered(HEADER_LEN + meta_len + payload_len) {
-            return Ok(None);
-        }
-        let meta = self.take_meta(raw, meta_len)?;
-        let payload = if payload_len == 0 { Bytes::new() } else { self.buf.split_to(payload_len).freeze() };
-        self.read_next = READ_SMALL;
-        Ok(Some(Frame { header, meta, payload }))
-    }
-
-    fn start_large(
-        &mut self,
-        raw: &RawHeader,
-        header: Header,
-        meta_len: usize,
-        payload_len: usize,
-    ) -> Result<(), FrameError> {
-        let meta = self.take_meta(raw, meta_len)?;
+    fn start_large(&mut self, header: Header, meta: Bytes, payload_len: usize) {
         let mut payload = BytesMut::with_capacity(payload_len);
         let here = payload_len.min(self.buf.len());
         payload.extend_from_slice(&self.buf[..here]);
         self.buf.advance(here);
         self.large = Some(Large { header, meta, payload, missing: payload_len - here });
-        Ok(())
-    }
-
-    /// Verifies the checksum, then removes the header and metadata from the buffer, which must hold both.
-    fn take_meta(&mut self, raw: &RawHeader, meta_len: usize) -> Result<Bytes, FrameError> {
-        raw.check_crc(&self.buf[HEADER_LEN..HEADER_LEN + meta_len])?;
-        self.buf.advance(HEADER_LEN);
-        Ok(if meta_len == 0 { Bytes::new() } else { self.buf.split_to(meta_len).freeze() })
     }
 
     fn finished_large(&mut self) -> Option<Frame> {
         let large = self.large.as_mut()?;
-        let wanted = length(large.header.payload_len);
-        large.missing = wanted - large.payload.len();
+        large.missing = large.header.payload_len as usize - large.payload.len();
         if large.missing > 0 {
             return None;
         }
@@ -149,9 +123,4 @@ impl Decoder {
         self.read_next = READ_BETWEEN_LARGE;
         Some(Frame { header: large.header, meta: large.meta, payload: large.payload.freeze() })
     }
-}
-
-/// Converts a length that was checked against the limits.
-fn length(len: u32) -> usize {
-    usize::try_from(len).unwrap_or(usize::MAX)
 }

@@ -25,7 +25,6 @@ pub struct Resources {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit: Option<AuditHealth>,
     /// Whether the data directory and the audit log are both encrypted at rest. `None` if that is unknown.
-    #[serde(default)]
     pub encrypted: Option<bool>,
 }
 

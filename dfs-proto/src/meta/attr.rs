@@ -6,9 +6,10 @@ use crate::ids::{Ino, SizeEpoch};
 use crate::units::Timespec;
 
 /// The type of an inode.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum FileKind {
+    #[default]
     File = 1,
     Dir = 2,
     Symlink = 3,
@@ -36,7 +37,7 @@ impl FileKind {
 }
 
 /// An inode's attributes. They are encoded as one byte string ([`Attr::to_bytes`]), because listings carry thousands.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Attr {
     pub ino: Ino,
     pub kind: FileKind,
@@ -70,25 +71,7 @@ impl Attr {
     /// Returns attributes with one link and all other fields zero.
     #[must_use]
     pub fn new(ino: Ino, kind: FileKind) -> Attr {
-        let time = Timespec::default();
-        Attr {
-            ino,
-            kind,
-            mode: 0,
-            nlink: 1,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            stored_version: 0,
-            size: 0,
-            blocks: 0,
-            atime: time,
-            mtime: time,
-            ctime: time,
-            btime: time,
-            size_epoch: SizeEpoch(0),
-            xattrs: false,
-        }
+        Attr { ino, kind, nlink: 1, ..Attr::default() }
     }
 
     /// Encodes the attributes in their fixed little-endian wire format.

@@ -10,7 +10,6 @@ use crate::meta::{Creds, DirView, Done, FileKind, Name, RenameMode, Renewal, req
 use crate::note::FileNote;
 use crate::previous;
 use crate::protect::Remover;
-use crate::request::{Op, Request};
 use crate::status::Status;
 use crate::units::Timespec;
 

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Ino;
 use crate::meta::{Attr, ChunkPlace, Creds, DirEntry, Name, XattrSummary, request};
-use crate::request::{Op, Request};
 use crate::units::Timespec;
 
 /// The most directory leases of one session. Beyond that, the master ends the oldest.

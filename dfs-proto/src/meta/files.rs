@@ -8,7 +8,6 @@ use crate::key::Seal;
 use crate::meta::{Attr, Creds, Done, SetTime, XattrSummary, request};
 use crate::note::FileNote;
 use crate::protect::{Allowance, QuotaHints};
-use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
 /// The access mode of an open file.
@@ -217,7 +216,7 @@ pub struct FailedPlace {
 }
 
 /// Commits a writer's changes: the size, the mtime, and the chunks that are durable on all members.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Commit {
     pub ino: Ino,
     /// The size epoch of the writes. If it is older than the inode's, the request fails with `OldEpoch`.
@@ -294,21 +293,7 @@ impl Commit {
     /// Returns a commit that changes nothing.
     #[must_use]
     pub fn nothing(ino: Ino, size_epoch: SizeEpoch) -> Commit {
-        Commit {
-            ino,
-            size_epoch,
-            size_at_least: None,
-            mtime: None,
-            atime: None,
-            synced: Vec::new(),
-            durable: false,
-            unused: Vec::new(),
-            set: None,
-            hole: false,
-            synced_size: None,
-            skips_first: false,
-            released: Vec::new(),
-        }
+        Commit { ino, size_epoch, ..Commit::default() }
     }
 }
 

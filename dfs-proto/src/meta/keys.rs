@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Ino;
 use crate::meta::{DirEntry, FileKind, Name, request};
-use crate::request::{Op, Request};
 
 /// Lists a directory in key order, with attributes. Its cost does not depend on the directory's size. It grants no lease.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::header::Flags;
 use crate::ids::Ino;
 use crate::meta::{Done, Name, request};
-use crate::request::{Op, Request};
 
 /// Marks a reply that grants metadata leases on its inodes.
 pub const PROMISED: Flags = Flags(1 << 8);

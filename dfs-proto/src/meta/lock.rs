@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::ids::Ino;
 use crate::locks::{LockKind, Range};
 use crate::meta::{Done, request};
-use crate::request::{Op, Request};
 
 /// Locks or unlocks a range, replacing the owner's existing locks in it.
 ///

@@ -5,12 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::Name;
 use crate::ids::{Handle, Ino};
 use crate::meta::{Access, Attr, Creds, Done, FileKind, NewMode, Opened, SetTime, request};
-use crate::request::{Op, Request};
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde gives a reference")]
-fn is_zero(bits: &u16) -> bool {
-    *bits == 0
-}
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lookup {
@@ -51,7 +45,7 @@ pub struct Create {
     /// Permission bits, with the umask applied.
     pub mode: u16,
     /// The bits that the umask cleared from `mode`. They are restored if the directory has a default ACL.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "super::is_default")]
     pub umasked: u16,
     pub handle: Handle,
     pub access: Access,
@@ -88,7 +82,7 @@ pub struct Mkdir {
     pub name: Name,
     pub mode: u16,
     /// See [`Create::umasked`].
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "super::is_default")]
     pub umasked: u16,
     pub creds: Creds,
 }
@@ -111,7 +105,7 @@ pub struct Mknod {
     pub kind: FileKind,
     pub mode: u16,
     /// See [`Create::umasked`].
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "super::is_default")]
     pub umasked: u16,
     pub rdev: u32,
     pub creds: Creds,

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use crate::meta::{Attr, Creds, Name, NewMode, Opened, Removed, SetTime, request};
-use crate::request::{Op, Request};
 use crate::units::Timespec;
 
 /// Creates a file without a name, with its first chunk, and opens it for reading and writing. The file is freed at its last
@@ -36,11 +35,7 @@ pub const STAGED_MAX: u8 = 64;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StageBatch(pub CreateStaged);
-
-impl Request for StageBatch {
-    const OP: Op = Op::CreateStaged;
-    type Reply = crate::previous::OneOrMany<Opened>;
-}
+request!(StageBatch as CreateStaged => crate::previous::OneOrMany<Opened>);
 
 /// The creation for which an inode is staged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

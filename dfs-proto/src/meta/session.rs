@@ -6,7 +6,6 @@ use crate::ids::{
     ClusterId, Generation, Handle, Ino, LogIndex, OsBootId, ServerId, ServerNum, SessionId, Term,
 };
 use crate::meta::{Done, Grant, GrantKind, LockClaim, request};
-use crate::request::{Op, Request};
 use crate::units::ChunkSize;
 
 /// Opens a session. It does not use the reply cache: if the reply is lost, the unused session expires with its lease.
@@ -83,7 +82,7 @@ pub struct ResumeSession {
     /// See [`GetServers::known`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known_servers: Option<u64>,
-    #[serde(default, skip_serializing_if = "ResumePart::is_whole")]
+    #[serde(default, skip_serializing_if = "super::is_default")]
     pub part: ResumePart,
 }
 request!(ResumeSession => SessionResumed);
@@ -94,13 +93,6 @@ request!(ResumeSession => SessionResumed);
 pub struct ResumePart {
     pub has_previous: bool,
     pub has_next: bool,
-}
-
-impl ResumePart {
-    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-    fn is_whole(&self) -> bool {
-        *self == ResumePart::default()
-    }
 }
 
 /// A file that a client had open when its connection broke.
@@ -167,10 +159,7 @@ pub struct GetServers {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<u64>,
 }
-impl Request for GetServers {
-    const OP: Op = Op::Servers;
-    type Reply = Servers;
-}
+request!(GetServers as Servers => Servers);
 
 /// The addresses of all chunk servers. Other replies refer to servers only by number.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

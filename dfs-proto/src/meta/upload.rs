@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Handle, Ino};
 use crate::meta::{CreateStaged, Creds, Done, Name, NewMode, Opened, request};
-use crate::request::{Op, Request};
 
 /// Makes `dir` an upload, or changes its target. Files that are created in `dir` after the first request are its parts.
 /// They get the goal and the storage settings of the target.

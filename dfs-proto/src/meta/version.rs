@@ -9,7 +9,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::ids::Ino;
 use crate::meta::{Attr, Creds, Name, Removed, request};
 use crate::protect::Remover;
-use crate::request::{Op, Request};
 use crate::units::Timespec;
 
 /// Returns the data version of contents that were written or published at `mtime`. It is never 0. The log's meaning depends on it.

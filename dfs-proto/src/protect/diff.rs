@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Ino;
 use crate::meta::{Attr, Name, request};
-use crate::request::{Op, Request};
 
 /// Returns one page of the differences, as far as the caller may list them.
 ///

@@ -5,7 +5,6 @@ use serde_bytes::ByteBuf;
 
 use crate::ids::{ChunkId, Ino};
 use crate::meta::{Done, FsStats, Name, QuotaClass, request};
-use crate::request::{Op, Request};
 use crate::units::Timespec;
 
 /// A virtual extended attribute that shows an inode's [`Usage`] as text. It is never listed.
@@ -259,11 +258,7 @@ pub struct QuotaNotice {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rate_limits: bool,
 }
-
-impl Request for QuotaNotice {
-    const OP: Op = Op::LocationsChanged;
-    type Reply = Done;
-}
+request!(QuotaNotice as LocationsChanged => Done);
 
 /// Gives up the unused part of pooled allowances. A client sends it only on a link whose master has named a pool or sent
 /// a recall.

@@ -5,7 +5,6 @@ use serde_bytes::ByteBuf;
 
 use crate::ids::Ino;
 use crate::meta::{Done, Name, request};
-use crate::request::{Op, Request};
 use crate::units::Timespec;
 
 /// The virtual entry of a directory that has snapshots. A lookup finds it, but no listing shows it.
@@ -81,7 +80,6 @@ pub struct SnapshotReport {
     pub inodes: u64,
     pub bytes: u64,
     /// In a listing, the [`Freed::bytes`] of this snapshot alone, as of the last [`CountSnapshots`].
-    #[serde(default)]
     pub used_bytes: Option<u64>,
     /// Its directory has no entries, so only snapshots prevent its removal.
     #[serde(default)]
@@ -111,7 +109,6 @@ pub struct SnapshotList {
     pub schedule: Schedule,
     pub snapshots: Vec<SnapshotReport>,
     pub next: Option<u64>,
-    #[serde(default)]
     pub copying: Option<CopyingDisks>,
 }
 

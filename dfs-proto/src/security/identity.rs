@@ -69,10 +69,8 @@ impl FromStr for PrincipalRole {
 
     fn from_str(text: &str) -> Result<PrincipalRole, BadRole> {
         let name = if matches!(text, "server" | "chunk-server") { "chunkserver" } else { text };
-        PrincipalRole::ALL
-            .into_iter()
-            .find(|role| role.name() == name)
-            .ok_or_else(|| BadRole(text.to_owned()))
+        let role = PrincipalRole::ALL.into_iter().find(|role| role.name() == name);
+        role.ok_or_else(|| BadRole(text.to_owned()))
     }
 }
 

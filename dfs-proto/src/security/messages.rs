@@ -9,7 +9,6 @@ use super::{
 use crate::admin::OrderReport;
 use crate::ids::{ClusterId, PrincipalId};
 use crate::meta::{Done, Name, request};
-use crate::request::{Op, Request};
 
 /// The longest name of a credential or token, in bytes.
 pub const CREDENTIAL_NAME_MAX: usize = 128;

@@ -84,11 +84,8 @@ impl Token {
         let text: String = text.trim_start_matches('\u{feff}').split_whitespace().collect();
         let encoded =
             text.strip_prefix(PREFIX).filter(|_| text.len() <= TOKEN_MAX).ok_or(BadToken::NotAToken)?;
-        URL_SAFE_NO_PAD
-            .decode(encoded)
-            .ok()
-            .and_then(|bytes| Token::from_bytes(&bytes))
-            .ok_or(BadToken::Damaged)
+        let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| BadToken::Damaged)?;
+        Token::from_bytes(&bytes).ok_or(BadToken::Damaged)
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Token> {

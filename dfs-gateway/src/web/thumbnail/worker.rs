@@ -93,7 +93,7 @@ async fn converse(file: File, found: Metadata, permit: OwnedSemaphorePermit) -> 
     let mut input = pipe::Sender::from_owned_fd(input.into())?;
     let output = pipe::Receiver::from_owned_fd(output.into())?;
 
-    let mut pieces = std::pin::pin!(transfer::send(file, 0..found.len(), Some(found)));
+    let mut pieces = std::pin::pin!(transfer::send(file, 0..found.len(), found));
     while let Some(piece) = pieces.try_next().await? {
         input.write_all(&piece).await?;
     }

@@ -77,10 +77,8 @@ async fn first_frame(
     }
     let configs = acceptor.welcome.keyring.configs_for(Some(acceptor.welcome.cluster));
     let Some(own) = configs.as_ref().and_then(|configs| configs.own.as_ref()) else {
-        return Err(Refusal::Told(
-            Status::NoHello,
-            "this process has no credential, and cannot use TLS".to_owned(),
-        ));
+        let detail = "this process has no credential, and cannot use TLS".to_owned();
+        return Err(Refusal::Told(Status::NoHello, detail));
     };
     let tls = ServerConnection::new(Arc::clone(&own.server)).map_err(Failure::Tls)?;
     let authn = channel.secure(tls.into()).await?.map_or(Authn::Joiner, Authn::Principal);

@@ -4,7 +4,6 @@
 //! Invariant: a connection here is newer than every connection to its master that the caller has used. A master relies
 //! on that order to refuse late requests. Each search therefore starts a new set, which never includes its leader.
 
-use std::fmt;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -28,16 +27,13 @@ impl Standby {
     }
 
     pub(super) fn get(&self, master: NodeId) -> Option<Probe> {
-        self.0
-            .lock()
-            .iter()
-            .find(|probe| probe.master() == Some(master) && !probe.conn().is_closed())
-            .cloned()
+        let probes = self.0.lock();
+        probes.iter().find(|probe| probe.master() == Some(master) && !probe.conn().is_closed()).cloned()
     }
 }
 
 /// Names the set of the latest search, for as long as its watchers keep it.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LatestStandby(Arc<Mutex<Weak<Standby>>>);
 
 impl LatestStandby {
@@ -46,11 +42,5 @@ impl LatestStandby {
         let mut latest = self.0.lock();
         let previous = std::mem::replace(&mut *latest, Arc::downgrade(next)).upgrade();
         previous.map(|standby| std::mem::take(&mut *standby.0.lock())).unwrap_or_default()
-    }
-}
-
-impl fmt::Debug for LatestStandby {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LatestStandby").finish_non_exhaustive()
     }
 }

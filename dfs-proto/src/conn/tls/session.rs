@@ -27,14 +27,8 @@ type State = Arc<Mutex<Connection>>;
 
 /// Wraps the halves of a socket whose handshake is complete.
 pub(crate) fn wrap(tls: Connection, read: ReadHalf, write: WriteHalf) -> (ReadHalf, WriteHalf) {
-    let state = Arc::new(Mutex::new(tls));
-    let reader = TlsReader {
-        state: Arc::clone(&state),
-        socket: read,
-        received: vec![0; RECEIVE_MIN],
-        start: 0,
-        end: 0,
-    };
+    let (state, received) = (Arc::new(Mutex::new(tls)), vec![0; RECEIVE_MIN]);
+    let reader = TlsReader { state: Arc::clone(&state), socket: read, received, start: 0, end: 0 };
     (ReadHalf::Tls(Box::new(reader)), WriteHalf::Tls(Box::new(TlsWriter { state, socket: write })))
 }
 
