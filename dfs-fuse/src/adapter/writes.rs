@@ -233,6 +233,7 @@ impl Shared {
         }
         // The read waits through an outage, and reopens the file.
         self.client.read(file, offset, 1).await?;
-        Ok(self.pages.has_lapsed(file.ino()) && (self.pages.own_size(file).is_none() || file.was_taken_over()))
+        Ok(self.pages.has_lapsed(file.ino())
+            && (self.pages.own_size(file).is_none() || file.was_taken_over()))
     }
 }

@@ -369,8 +369,15 @@ impl Core {
         }
         let attr = self.state.ns.getattr(ino)?;
         self.state.ns.access(ino, flow.rights(), &flow.by)?;
-        let opened =
-            Opened { attr, grant: NO_GRANT, first: None, allowance: None, quotas: None, xattrs: None, was_taken_over: false };
+        let opened = Opened {
+            attr,
+            grant: NO_GRANT,
+            first: None,
+            allowance: None,
+            quotas: None,
+            xattrs: None,
+            was_taken_over: false,
+        };
         self.respond(flow.caller, &opened)
     }
 }
