@@ -185,8 +185,8 @@ impl LoadMeter {
 
     /// Returns the bytes received, sent, and sent for backfills.
     pub(crate) fn moved(&self) -> (u64, u64, u64) {
-        // A concurrent sample moves bytes from these counters to the totals. They are read first, so that no byte
-        // counts twice.
+        // A sample moves bytes from these counters to the totals. Reading meanwhile would count them twice or not at all.
+        let _no_sample = self.samples.lock();
         let waiting = (self.bytes_in.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed));
         let Totals { bytes_in, bytes_out, copied } = &self.totals;
         (bytes_in.get() + waiting.0, bytes_out.get() + waiting.1, copied.get())
