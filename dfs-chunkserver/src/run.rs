@@ -62,11 +62,11 @@ pub async fn run(config: Config, paths: watch::Receiver<Vec<PathBuf>>) -> anyhow
     let server = build_server(&config, ids, stores, reports)?;
     let public = Arc::new(Public(Arc::clone(&server)));
     let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster)).with_keyring(&keyring);
+    let host = Arc::new(RealHost::new(&server, &config, ids, &masters, hello.clone()));
+    server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
     if let Some(port) = admin_port {
         admin::serve(port, &server, &keyring)?;
     }
-    let host = Arc::new(RealHost::new(&server, &config, ids, &masters, hello.clone()));
-    server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
     server.closed.lock().clone_from(&missing);
     let hotplug = Hotplug::new(&server, &config, ids.os_boot, &masters, &keyring)?;
     let (copy, mirrors) = (hotplug.mirror_status.clone(), Arc::clone(&hotplug.mirrors));

@@ -20,7 +20,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{
     CopyingDisks, CreateSnapshot, DeleteSnapshot, ListSnapshots, Pairing, SNAPSHOTS_DIR, Schedule,
-    SetSchedule, SnapshotCreated, SnapshotList, SnapshotReport,
+    SetSchedule, SnapshotCreated, SnapshotKind, SnapshotList, SnapshotReport,
 };
 use dfs_proto::words::{in_words, path_in_words, printable_bytes, shell_word};
 
@@ -222,7 +222,7 @@ fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> 
     } else {
         Table::of(&snapshots)
             .plain("NAME", |one| printable_bytes(&one.name))
-            .plain("KIND", |one| format!("{:?}", one.kind).to_lowercase())
+            .plain("KIND", |one| kind(one.kind))
             .plain("CREATED", |one| date(one.created.sec))
             .plain("INODES", |one| one.inodes)
             .plain("SIZE", |one| bytes(one.bytes))
@@ -312,4 +312,15 @@ fn json(snapshot: &SnapshotReport) -> serde_json::Value {
         "inodes": snapshot.inodes,
         "bytes": snapshot.bytes,
     })
+}
+
+fn kind(kind: SnapshotKind) -> &'static str {
+    match kind {
+        SnapshotKind::Manual => "manual",
+        SnapshotKind::Hourly => "hourly",
+        SnapshotKind::Daily => "daily",
+        SnapshotKind::Weekly => "weekly",
+        SnapshotKind::Monthly => "monthly",
+        SnapshotKind::Temporary => "temporary",
+    }
 }

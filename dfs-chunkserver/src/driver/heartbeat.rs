@@ -24,7 +24,7 @@ use crate::core::io::Input;
 use crate::driver::load::{At, Environment};
 use crate::driver::requests::FromMaster;
 use crate::driver::server::{Report, Server};
-use crate::driver::startup::{Ids, disk_report, first_registration};
+use crate::driver::startup::{Ids, base_registration, disk_report};
 use crate::log_mirror::MirrorStatus;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -146,7 +146,7 @@ impl Link {
             max_chunk: self.server.with_core(|core| core.newest_chunk()),
             stopped_cleanly: self.server.disks().iter().all(|disk| disk.store.was_clean()),
             revocations: self.keyring.trust().revocations.clone(),
-            ..first_registration(&self.config, self.ids, &self.addr)
+            ..base_registration(&self.config, self.ids, &self.addr)
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);

@@ -215,7 +215,7 @@ pub(crate) async fn open_disks(
     let generation = match known {
         Some(label) => label.generation,
         None => loop {
-            match conn.call(&first_registration(config, ids, addr), REGISTER_LIMIT).await {
+            match conn.call(&base_registration(config, ids, addr), REGISTER_LIMIT).await {
                 Ok(registered) => break registered.body.generation,
                 // The leader changed. The server's id makes the registration safe to repeat.
                 Err(CallError::Closed | CallError::Deadline | CallError::Status(Status::NotLeader, _)) => {
@@ -326,8 +326,8 @@ impl Search<'_> {
     }
 }
 
-/// Returns the registration of a server that has no labelled disk yet, and so must learn its cluster and generation.
-pub(crate) fn first_registration(config: &Config, ids: Ids, addr: &PeerAddr) -> Register {
+/// Returns a registration without stored state, from which a new server learns its cluster and generation.
+pub(crate) fn base_registration(config: &Config, ids: Ids, addr: &PeerAddr) -> Register {
     Register {
         cluster: None,
         generation: Generation(0),

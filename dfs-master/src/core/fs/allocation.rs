@@ -17,10 +17,10 @@ use crate::core::state::min_write_for;
 /// Returns whether an allocation holds no acknowledged data, and no other session can write to it later.
 pub(super) fn is_unused(cx: &Context<'_>, unused: &Unused, session: SessionId) -> bool {
     !cx.replication.has_file(unused.chunk)
-            && !cx.coherence.grants().is_open_by_other_writer(unused.ino, session)
-            // A Write grant outlives the last close, and its holder caches chunk locations.
-&& !cx.coherence.grants().has_other_write_grant(unused.ino, session)
-            && cx.state.ns.intent(unused.ino).is_none()
+        && !cx.coherence.grants().is_open_by_other_writer(unused.ino, session)
+        // A Write grant outlives the last close, and its holder caches chunk locations.
+        && !cx.coherence.grants().has_other_write_grant(unused.ino, session)
+        && cx.state.ns.intent(unused.ino).is_none()
 }
 
 /// An upper estimate of the recent writes, which the free space in the servers' heartbeats does not show yet.

@@ -54,8 +54,21 @@ fn is_synced(state: &State, chunk: ChunkId) -> bool {
 
 impl Fs {
     fn plan_commit(&mut self, cx: &Context<'_>, session: SessionId, request: Commit) -> Result<Plan, Status> {
-        let Commit { ino, size_epoch, size_at_least, mtime, atime, set, hole, .. } = request;
-        let Commit { synced, synced_size, unused, durable, .. } = request;
+        let Commit {
+            ino,
+            size_epoch,
+            size_at_least,
+            mtime,
+            atime,
+            synced,
+            durable,
+            unused,
+            set,
+            hole,
+            synced_size,
+            skips_first: _,
+            released: _,
+        } = request;
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
             return Ok(Plan::Reply { attr: cx.state.ns.getattr(ino)?, durable: false });

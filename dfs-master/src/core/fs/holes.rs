@@ -77,7 +77,7 @@ impl Core {
                 && self.replicas().is_new(chunk, &meta)
                 && self.state.is_committed(chunk, &meta)
                 // The holder of a write grant would have committed a skipped chunk as a hole.
-&& (!self.state.durability.is_unsynced(chunk) || !grants.has_write_grant(ino, session))
+                && (!self.state.durability.is_unsynced(chunk) || !grants.has_write_grant(ino, session))
             {
                 self.replication.finalizer_mut().schedule_now(chunk, self.now.mono);
             }

@@ -160,7 +160,15 @@ impl OpenFlow {
             }
             // The file was truncated or created without a name, now or by an earlier attempt.
             CommandResult::Attr(attr) => (self.truncate, self.ino) = (false, Some(attr.ino)),
-            _ => {}
+            CommandResult::Done
+            | CommandResult::Placed(_)
+            | CommandResult::Removed(_)
+            | CommandResult::Renamed(_)
+            | CommandResult::Session(_)
+            | CommandResult::Server(_)
+            | CommandResult::Applied { .. }
+            | CommandResult::Staged(_)
+            | CommandResult::Intended => {}
         }
         self.ino.ok_or(Status::Stale)
     }
@@ -350,8 +358,11 @@ impl Core {
             }
             None => None,
         };
-        let allowance =
-            self.fs_decide(|fs, cx| write.then(|| fs.allowances.first_allowance(cx, ino, flow.session))?);
+        let allowance = if write {
+            self.fs_decide(|fs, cx| fs.allowances.first_allowance(cx, ino, flow.session))
+        } else {
+            None
+        };
         let class =
             flow.staged_in.and_then(|dir| self.fs.staging.class_of_staged(&self.fs_context(), dir, &attr));
         let quotas = if write { quota_hints(&self.state, ino, class) } else { None };

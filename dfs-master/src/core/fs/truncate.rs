@@ -70,7 +70,7 @@ pub(crate) struct Truncations {
 }
 
 impl Truncations {
-    /// Returns the caller of the truncation that this request started, if it is in progress.
+    /// Returns the caller of the truncation that this request started, if it is in progress, so that a retry can replace it.
     pub(crate) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         let is_same = |other: Origin| (other.session, other.rid) == (origin.session, origin.rid);
         let (truncation, _) = self.jobs.values_mut().find(|(job, _)| job.origin.is_some_and(is_same))?;
@@ -245,7 +245,16 @@ impl Core {
                 }
                 return;
             }
-            _ => {}
+            CommandResult::Attr(_)
+            | CommandResult::Done
+            | CommandResult::Created(_)
+            | CommandResult::Removed(_)
+            | CommandResult::Renamed(_)
+            | CommandResult::Placed(_)
+            | CommandResult::Session(_)
+            | CommandResult::Applied { .. }
+            | CommandResult::Staged(_)
+            | CommandResult::Server(_) => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.
         let caller =
@@ -317,6 +326,7 @@ impl Core {
         if self.fs.truncations.phase(ino) != Some(Phase::Zeroing(version)) {
             return;
         }
+        // Schedule the next attempt, in case this ZERO has failed.
         let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
         self.fs.truncations.set_phase(ino, Phase::Waiting(self.now.mono.plus_ms(wait_ms)));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.abort_truncation(ino) };

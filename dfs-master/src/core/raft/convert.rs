@@ -141,22 +141,19 @@ pub(super) fn checkpoint_out(checkpoint: &pb::Snapshot) -> CheckpointOffer {
     }
 }
 
-/// Every kind of message between masters, with its type in raft-rs.
-const KINDS: [(MessageKind, pb::MessageType); 10] = [
-    (MessageKind::Append, pb::MessageType::MsgAppend),
-    (MessageKind::AppendResponse, pb::MessageType::MsgAppendResponse),
-    (MessageKind::RequestVote, pb::MessageType::MsgRequestVote),
-    (MessageKind::RequestVoteResponse, pb::MessageType::MsgRequestVoteResponse),
-    (MessageKind::Checkpoint, pb::MessageType::MsgSnapshot),
-    (MessageKind::Heartbeat, pb::MessageType::MsgHeartbeat),
-    (MessageKind::HeartbeatResponse, pb::MessageType::MsgHeartbeatResponse),
-    (MessageKind::TimeoutNow, pb::MessageType::MsgTimeoutNow),
-    (MessageKind::RequestPreVote, pb::MessageType::MsgRequestPreVote),
-    (MessageKind::RequestPreVoteResponse, pb::MessageType::MsgRequestPreVoteResponse),
-];
-
 pub(super) fn message_in(message: RaftMessage) -> pb::Message {
-    let (_, kind) = KINDS.into_iter().find(|(kind, _)| *kind == message.kind).expect("every kind is listed");
+    let kind = match message.kind {
+        MessageKind::Append => pb::MessageType::MsgAppend,
+        MessageKind::AppendResponse => pb::MessageType::MsgAppendResponse,
+        MessageKind::RequestVote => pb::MessageType::MsgRequestVote,
+        MessageKind::RequestVoteResponse => pb::MessageType::MsgRequestVoteResponse,
+        MessageKind::Checkpoint => pb::MessageType::MsgSnapshot,
+        MessageKind::Heartbeat => pb::MessageType::MsgHeartbeat,
+        MessageKind::HeartbeatResponse => pb::MessageType::MsgHeartbeatResponse,
+        MessageKind::TimeoutNow => pb::MessageType::MsgTimeoutNow,
+        MessageKind::RequestPreVote => pb::MessageType::MsgRequestPreVote,
+        MessageKind::RequestPreVoteResponse => pb::MessageType::MsgRequestPreVoteResponse,
+    };
     let mut out = pb::Message {
         msg_type: kind,
         to: message.to.0,
@@ -181,7 +178,27 @@ pub(super) fn message_in(message: RaftMessage) -> pb::Message {
 
 /// Converts a message from raft-rs. Returns `None` for its internal kinds, which it never sends in this setup.
 pub(super) fn message_out(message: &pb::Message) -> Option<RaftMessage> {
-    let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.get_msg_type())?;
+    let kind = match message.get_msg_type() {
+        pb::MessageType::MsgAppend => MessageKind::Append,
+        pb::MessageType::MsgAppendResponse => MessageKind::AppendResponse,
+        pb::MessageType::MsgRequestVote => MessageKind::RequestVote,
+        pb::MessageType::MsgRequestVoteResponse => MessageKind::RequestVoteResponse,
+        pb::MessageType::MsgSnapshot => MessageKind::Checkpoint,
+        pb::MessageType::MsgHeartbeat => MessageKind::Heartbeat,
+        pb::MessageType::MsgHeartbeatResponse => MessageKind::HeartbeatResponse,
+        pb::MessageType::MsgTimeoutNow => MessageKind::TimeoutNow,
+        pb::MessageType::MsgRequestPreVote => MessageKind::RequestPreVote,
+        pb::MessageType::MsgRequestPreVoteResponse => MessageKind::RequestPreVoteResponse,
+        pb::MessageType::MsgHup
+        | pb::MessageType::MsgBeat
+        | pb::MessageType::MsgPropose
+        | pb::MessageType::MsgUnreachable
+        | pb::MessageType::MsgSnapStatus
+        | pb::MessageType::MsgCheckQuorum
+        | pb::MessageType::MsgTransferLeader
+        | pb::MessageType::MsgReadIndex
+        | pb::MessageType::MsgReadIndexResp => return None,
+    };
     Some(RaftMessage {
         kind,
         to: NodeId(message.to),

@@ -154,7 +154,7 @@ impl Gc {
         }
     }
 
-    /// Records that a graceful removal has left a stale replica of this size.
+    /// Records the size of a replica that a graceful removal has left. It must be marked as stale already.
     pub(super) fn left(&mut self, server: ServerNum, chunk: ChunkId, bytes: u64) {
         self.set_stale_size(server, chunk, bytes);
         self.set_stale_reason(server, chunk, StaleReason::Left);

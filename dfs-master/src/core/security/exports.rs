@@ -74,10 +74,10 @@ impl Confinement<'_> {
     pub(crate) fn check(self, op: Op, body: &[u8]) -> Rewritten {
         /// Maps the user of a request, and checks its change of the inodes in these fields.
         macro_rules! change {
-($request:ty, $($ino:ident),+) => {
-rewrite(body, |it: &mut $request| self.by(&mut it.creds).change(&[$(it.$ino),+]))
-};
-}
+            ($request:ty, $($ino:ident),+) => {
+                rewrite(body, |it: &mut $request| self.by(&mut it.creds).change(&[$(it.$ino),+]))
+            };
+        }
         let Some(op) = InodeOp::of(op) else { return Ok(None) };
         match op {
             InodeOp::StatfsAt => inspect(body, |it: StatfsAt| self.inside(it.ino)),

@@ -220,7 +220,8 @@ impl Registry {
     pub fn maintain(&mut self, num: ServerNum, maintenance: Option<Maintenance>) -> bool {
         let is_known = self.list.contains_key(&num);
         match maintenance {
-            Some(maintenance) => self.maintained.extend(is_known.then_some((num, maintenance))),
+            Some(maintenance) if is_known => _ = self.maintained.insert(num, maintenance),
+            Some(_) => {}
             None => _ = self.maintained.remove(&num),
         }
         is_known

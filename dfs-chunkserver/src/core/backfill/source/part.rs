@@ -56,7 +56,8 @@ impl Core {
                 let range = part.range();
                 let lost = (range.offset / BLOCK_SIZE..).zip(&entries).find(|(_, entry)| **entry == LOST);
                 if let Some((block, _)) = lost {
-                    return self.backfill_read(now, id, DiskDone::Failed(DiskFault::Corrupt { block }));
+                    self.fault_found(now, id.chunk, DiskFault::Corrupt { block });
+                    return self.fail_backfill(now, id);
                 }
                 part.start_comparing(&entries);
                 self.send_part(id, ForwardKind::Compare, vec![range], entries, Bytes::new());

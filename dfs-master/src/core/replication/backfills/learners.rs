@@ -18,6 +18,7 @@ impl Replication {
     fn abandon_backfill(&mut self, cx: &Context<'_>, chunk: ChunkId, target: ServerNum) -> Option<ChunkMeta> {
         let backfill = self.backfills.end(chunk, target, cx.now.mono)?;
         let meta = cx.state.chunks.get(chunk)?;
+        // `surplus` needs this entry, so it cannot wait for `retire_replica`.
         self.gc.stale(target, chunk, cx.state.applied, cx.now.mono);
         let is_below_goal = meta.layout.is_below(cx.state.goal_of(&meta));
         if !is_below_goal {

@@ -1,4 +1,4 @@
-//! The commands that create an inode. Each only describes its [`NewNode`], which does the checks and the work.
+//! The commands that create an inode. [`NewNode`] does the checks and the work that they share.
 
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ pub struct Unlink {
     pub by: Caller,
 }
 
-/// Removes an empty directory. Its record has the same fields.
+/// Removes an empty directory. The log stores it as an [`Unlink`], so a change of that type changes both records. `check_dir` validates it.
 pub type Rmdir = Unlink;
 
 impl Unlink {
