@@ -334,7 +334,7 @@ fn quarantine<D: Disk>(disk: &D, path: &str) -> bool {
 
 /// Creates the `strays` directory if necessary, and makes it durable. If a power cut lost the directory, the files
 /// moved into it would be lost too.
-pub(super) fn make_strays<D: Disk>(disk: &D) -> io::Result<()> {
+fn make_strays<D: Disk>(disk: &D) -> io::Result<()> {
     disk.create_dir_all(STRAYS)?;
     disk.sync_dir("")
 }

@@ -11,8 +11,7 @@ use parking_lot::Mutex;
 use super::Store;
 use super::chunk::{Lifecycle, blocks_of_len};
 use super::error::{Result, StoreError};
-use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
-use super::recover::make_strays;
+use super::layout::{TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::space::reserve_of;
 
 /// The space of a disk, in bytes.
@@ -84,27 +83,6 @@ impl<D: Disk> Store<D> {
         // The move must be durable before the unlink, as in `empty_trash`.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
         self.disk.remove(&name).map_err(StoreError::io("cannot unlink a chunk"))
-    }
-
-    /// Moves the replica to `strays`, durably.
-    ///
-    /// # Errors
-    /// If the replica is missing or cannot be moved. In the second case it stays.
-    pub fn quarantine(&self, id: ChunkId) -> Result<()> {
-        let name = format!("{STRAYS}/{}", self.new_name(0, id));
-        make_strays(&self.disk).map_err(StoreError::io("cannot create a directory"))?;
-        let chunk = self.find_to_remove(id)?;
-        let mut state = chunk.write();
-        if state.packed.is_some() {
-            state.usable()?;
-            self.open_body(&chunk, &mut state)?;
-            self.unpack(&mut state)?;
-        }
-        drop(state);
-        self.remove_replica(id, &name, true)?;
-        self.sync_packs()?;
-        log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
-        self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
 
     /// Returns a unique name for a removed file.

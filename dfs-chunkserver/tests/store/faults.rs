@@ -60,7 +60,7 @@ fn failed_sync_fails_the_replica_permanently() {
             matches!(read(&store, id(1), 0, 10), Err(StoreError::Failed(_))),
             "the failure survives a restart"
         );
-        store.quarantine(id(1)).unwrap();
+        store.trash(id(1), 0).unwrap();
         store.create(header(id(1))).unwrap();
     }
 }

@@ -316,7 +316,7 @@ impl FileHandle {
         self.0.pages != Pages::Uncached
     }
 
-    /// Returns whether another client may have written the file between an earlier session of this client and the present one.
+    /// Returns whether another client may have written the file before this client reopened it in the present session.
     #[must_use]
     pub fn was_taken_over(&self) -> bool {
         self.open().inode.lock().was_taken_over

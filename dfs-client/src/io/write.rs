@@ -57,9 +57,15 @@ pub(crate) struct Write<'a> {
     pub(crate) within: Option<SizeEpoch>,
     /// Without a grant, the caller may ask for its turn instead of the lock.
     pub(crate) takes_turn: bool,
+    /// The data includes cached bytes that the application has not changed. Those can be stale in a later session.
+    pub(crate) is_cached: bool,
 }
 
-impl Write<'_> {
+impl<'a> Write<'a> {
+    pub(crate) fn new(offset: u64, data: &'a Bytes, runs: &'a [Range<usize>], append: bool) -> Write<'a> {
+        Write { offset, data, runs, append, follows: None, within: None, takes_turn: false, is_cached: false }
+    }
+
     /// Returns the requests that store the runs when `data` begins at the offset `at`, each with its range in the file.
     fn puts(&self, chunk: ChunkSize, at: u64) -> Vec<(Range<u64>, Put)> {
         let of_run = |run: &Range<usize>| pieces(chunk, at + run.start as u64, run.len() as u64);

@@ -1,6 +1,7 @@
 //! Read, write, flush, fsync, fallocate and seek.
 
 use std::ops::Range;
+use std::slice::from_ref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -147,10 +148,16 @@ impl<N: Net> Client<N> {
     /// - [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     /// - [`Error::Io`] if the session has ended while the data was on its way. The write may have taken effect.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
+        let (whole, takes_turn) = (0..data.len(), append && handle.appends());
+        let write = Write { takes_turn, ..Write::new(offset, &data, from_ref(&whole), append) };
+        self.write_runs(handle, write, &mut AppendLock::default()).await
+    }
+
+    /// Works like [`Client::write`], for whole cached pages. It fails with [`Error::Io`] if the session ends while it waits, and the
+    /// file is then [taken over](FileHandle::was_taken_over).
+    pub async fn write_pages(&self, handle: &FileHandle, offset: u64, data: Bytes) -> Result<usize> {
         let whole = 0..data.len();
-        let takes_turn = append && handle.appends();
-        let write =
-            Write { offset, data: &data, runs: &[whole], append, follows: None, within: None, takes_turn };
+        let write = Write { is_cached: true, ..Write::new(offset, &data, from_ref(&whole), false) };
         self.write_runs(handle, write, &mut AppendLock::default()).await
     }
 
@@ -164,9 +171,8 @@ impl<N: Net> Client<N> {
         append: bool,
         lock: &mut AppendLock<N>,
     ) -> Result<usize> {
-        let (whole, follows) = (0..data.len(), lock.end);
-        let write =
-            Write { offset, data: &data, runs: &[whole], append, follows, within: None, takes_turn: false };
+        let whole = 0..data.len();
+        let write = Write { follows: lock.end, ..Write::new(offset, &data, from_ref(&whole), append) };
         self.write_runs(handle, write, lock).await
     }
 
@@ -195,6 +201,9 @@ impl<N: Net> Client<N> {
                 Err(error) if done.is_empty() => {
                     lock.reserved = None;
                     Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
+                    if write.is_cached && handle.was_taken_over() {
+                        return Err(Error::Io);
+                    }
                 }
                 result => {
                     lock.end = done.appended_at().map(|at| at + write.data.len() as u64).or(lock.end);

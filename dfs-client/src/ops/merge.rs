@@ -89,15 +89,8 @@ impl<N: Net> Client<N> {
         let (merged, mut from) = (Bytes::from(merged), 0);
         // A plain write takes no lock, so the bytes that have not changed are left alone.
         while let runs @ [.., last] = differences(&current[from..], &merged[from..]).as_slice() {
-            let write = Write {
-                offset: offset + from as u64,
-                data: &merged.slice(from..from + last.end),
-                runs,
-                append: false,
-                follows: None,
-                within,
-                takes_turn: false,
-            };
+            let part = merged.slice(from..from + last.end);
+            let write = Write { within, ..Write::new(offset + from as u64, &part, runs, false) };
             self.write_runs(handle, write, &mut AppendLock::default()).await?;
             from += last.end;
         }

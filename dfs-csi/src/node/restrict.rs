@@ -36,10 +36,10 @@ fn set_attributes(tree: &OwnedFd, flags: u64) -> Result<(), Errno> {
         propagation: libc::MS_PRIVATE,
         userns_fd: 0,
     };
-    let (fd, flags, size) = (tree.as_raw_fd(), libc::AT_EMPTY_PATH, size_of_val(&attributes));
+    let (fd, at_flags, size) = (tree.as_raw_fd(), libc::AT_EMPTY_PATH, size_of_val(&attributes));
     // SAFETY: The descriptor is open, the path is a C string, and the size is that of `attributes`.
     checked(unsafe {
-        libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, &raw const attributes, size)
+        libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), at_flags, &raw const attributes, size)
     })
 }
 

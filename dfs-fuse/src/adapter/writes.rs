@@ -218,13 +218,13 @@ impl Shared {
                 log::error!(ino:%; "stores into a shared mapping are lost: after this client's crash or outage, they could undo another mount's writes");
                 result = Err(Error::Io);
             } else {
-                self.client.write(file, offset, data, false).await?;
+                self.client.write_pages(file, offset, data).await?;
             }
         }
         result
     }
 
-    /// Returns whether pages without twins are from an earlier session, and another client has the file open or has written it since.
+    /// Returns whether pages without twins are from an earlier session, and another client has the file open or may have written it since.
     async fn may_undo_others(&self, file: &Opened, offset: u64) -> Result<bool, Error> {
         let is_granted =
             matches!(self.client.cache_state(file.ino()), CacheState::Granted(left) if !left.is_zero());

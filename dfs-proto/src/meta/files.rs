@@ -62,8 +62,7 @@ pub struct Opened {
     /// Present if the file was opened for writing and has extended attributes. Each write must check its flags and privileges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub xattrs: Option<Box<XattrSummary>>,
-    /// The file was opened for writing, and another session has had it open for writing since a writer's session died. If that writer
-    /// was this client, the pages that its kernel still has may be stale.
+    /// In the reply to a writer's reopen: another client may have changed the file since the writer's session ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_taken_over: bool,
 }

@@ -210,7 +210,8 @@ fn mappings_and_running_programs_survive() {
     let (dirty, clean) = (map(&file), map(&rig.create("clean", b"a")));
     let (contested, mut rival) = (map(&rig.create("contested", b"aa")), None);
     let rewritten = map(&rig.create("rewritten", b"aa"));
-    assert_eq!((contested.get(0), rewritten.get(0)), (b'a', b'a'));
+    let truncated = map(&rig.create("truncated", b"aa"));
+    assert_eq!([&contested, &rewritten, &truncated].map(|mapping| mapping.get(0)), *b"aaa");
     assert_eq!((dirty.get(0), clean.get(0)), (b'a', b'a'));
     rig.outage(
         || (),
@@ -220,6 +221,10 @@ fn mappings_and_running_programs_survive() {
             rival.insert(open(&rig.near("contested"))).write_all_at(b"r", 1).unwrap();
             rewritten.store(0, b"d");
             open(&rig.near("rewritten")).write_all_at(b"r", 1).unwrap();
+            truncated.store(0, b"d");
+            let path = std::ffi::CString::new(rig.near("truncated").to_str().unwrap()).unwrap();
+            // SAFETY: `path` is a C string. The standard library has no truncation without an open.
+            assert_eq!(unsafe { libc::truncate(path.as_ptr(), 1) }, 0);
             open(&rig.near("clean")).write_all_at(b"c", 0).unwrap();
             fs::set_permissions(rig.near("private"), Permissions::from_mode(0o000)).unwrap();
         },
@@ -235,6 +240,10 @@ fn mappings_and_running_programs_survive() {
     assert_eq!(
         (rewritten.sync(), fs::read(rig.near("rewritten")).unwrap()),
         (Err(rustix::io::Errno::IO), b"ar".into())
+    );
+    assert_eq!(
+        (truncated.sync(), fs::read(rig.near("truncated")).unwrap()),
+        (Err(rustix::io::Errno::IO), b"a".into())
     );
     drop(child.stdin.take());
     assert_eq!(output.next().unwrap().unwrap(), "secret");

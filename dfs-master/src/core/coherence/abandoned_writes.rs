@@ -25,8 +25,8 @@ use crate::core::state::ops::{Commit, NsCommand};
 const WAIT_MS: u64 = 1_000;
 /// This long after a wait began, opens wait again.
 const WAIT_AGAIN_MS: u64 = 10_000;
-/// The most files of dead writers whose next writer is remembered.
-const NEXT_WRITERS_MAX: usize = 1 << 20;
+/// The most entries in [`AbandonedWrites::untouched`].
+const UNTOUCHED_MAX: usize = 1 << 20;
 
 #[derive(Clone, Debug)]
 struct FileInDoubt {
@@ -45,9 +45,9 @@ pub(crate) struct AbandonedWrites {
     chunks: BTreeMap<ChunkId, Ino>,
     /// The files of dead sessions that still need a new mtime.
     to_touch: BTreeSet<Ino>,
-    /// For each file whose writer has died, the first session that has had it open for writing since. The dead writer's machine
-    /// can still have dirty pages of a mapping, which must not undo that session's writes.
-    next_writers: BTreeMap<Ino, Option<SessionId>>,
+    /// The files whose writer died with the Write grant, and that nobody has truncated or newly opened for writing since. The
+    /// writer's machine can still have dirty pages of a mapping, and may write them back only into such a file.
+    untouched: BTreeSet<Ino>,
     /// Chunks that may have data beyond their file's end. Each stays until that is ruled out, even after its writes are resolved.
     pub(super) tails: Tails,
 }
@@ -109,21 +109,24 @@ impl Core {
             {
                 self.coherence.abandoned.to_touch.insert(ino);
             }
-            // The dead session stands for the other writers, because no later open is its own.
-            let next = self.coherence.grants.is_open_by_other_writer(ino, session).then_some(session);
-            let next_writers = &mut self.coherence.abandoned.next_writers;
-            if next_writers.len() >= NEXT_WRITERS_MAX {
-                next_writers.pop_first();
+            let untouched = &mut self.coherence.abandoned.untouched;
+            if self.coherence.grants.has_write_grant(ino, session) && untouched.len() < UNTOUCHED_MAX {
+                untouched.insert(ino);
+            } else {
+                untouched.remove(&ino);
             }
-            next_writers.insert(ino, next);
         }
         self.touch_files_of_dead_writers();
     }
 
-    /// Records an open for writing. Returns whether another session has had the file open for writing since a writer died.
-    pub(crate) fn follows_other_writer(&mut self, ino: Ino, session: SessionId) -> bool {
-        let next = self.coherence.abandoned.next_writers.get_mut(&ino);
-        next.is_some_and(|next| *next.get_or_insert(session) != session)
+    /// Records a truncation or a new open for writing, which a dead writer's pages must not undo.
+    pub(crate) fn take_over(&mut self, ino: Ino) {
+        self.coherence.abandoned.untouched.remove(&ino);
+    }
+
+    /// Returns whether this leader cannot rule out that the file has changed since its writer's session ended.
+    pub(crate) fn may_be_taken_over(&self, ino: Ino) -> bool {
+        !self.coherence.abandoned.untouched.contains(&ino)
     }
 
     /// Notes the mtimes that an applied record has set for its session. A time that an application has chosen must survive its

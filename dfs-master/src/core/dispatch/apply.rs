@@ -137,7 +137,7 @@ impl Core {
         }
         if let Some(pending) = pending {
             assert_eq!(pending.term, entry.term, "G2: a proposal outlived its leader's term");
-            self.then(entry.index, pending.origin, pending.then, &outcome);
+            self.then(entry.index, pending.then, &outcome);
         }
     }
 

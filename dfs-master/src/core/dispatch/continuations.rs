@@ -31,7 +31,7 @@ use crate::core::replication::recovery::{BlocksCall, Process};
 use crate::core::security::Redeemed;
 use crate::core::state::Outcome;
 use crate::core::state::chunks::ChunkSlot;
-use crate::core::state::command::{CommandResult, Origin};
+use crate::core::state::command::CommandResult;
 
 /// The continuation of a proposal.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Resu
 
 impl Core {
     /// Resumes the continuation of an applied record.
-    pub(super) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
+    pub(super) fn then(&mut self, index: LogIndex, then: Then, outcome: &Outcome) {
         let answer = &outcome.result;
         match then {
             Then::Nothing | Then::SecurityWork => {}
@@ -180,7 +180,7 @@ impl Core {
             Then::Register(registration) => self.server_logged(*registration, answer, index),
             Then::Joined { caller, token } => self.master_joined(caller, token, index),
             Then::Promote(promotion) => self.promoted(&promotion, answer, index),
-            Then::Truncation(truncation) => self.continue_truncation(*truncation, origin, answer, index),
+            Then::Truncation(truncation) => self.continue_truncation(*truncation, answer, index),
         }
     }
 

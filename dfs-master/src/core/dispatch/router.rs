@@ -168,7 +168,7 @@ impl Core {
             self.confinement(limits, client.session).open(attr.ino, flow.access, flow.writes())?;
         }
         let outcome = Outcome { result: answer, dropped: Vec::new() };
-        self.then(self.state.applied, client.origin, then, &outcome);
+        self.then(self.state.applied, then, &outcome);
         Ok(true)
     }
 

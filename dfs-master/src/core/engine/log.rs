@@ -24,7 +24,6 @@ const REPLICATED_RECORD_MAX: usize = dfs_proto::header::META_MAX as usize - (64 
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) term: Term,
-    pub(crate) origin: Option<Origin>,
     pub(crate) then: Then,
     /// The file whose attributes the command changes.
     file: Option<Ino>,
@@ -265,7 +264,7 @@ impl Core {
         if let Some(origin) = origin {
             self.engine.inflight.insert((origin.session, origin.rid), id.index);
         }
-        self.engine.pending.insert(id.index, Pending { term: id.term, origin, then, file });
+        self.engine.pending.insert(id.index, Pending { term: id.term, then, file });
         Ok(id.index)
     }
 

@@ -253,6 +253,9 @@ impl Core {
             self.await_trim(ino)?;
         }
         let cache = flow.truncate || self.may_cache(ino, flow.session, flow.access.write)?;
+        if writes && !flow.handle.is_reopen() {
+            self.take_over(ino);
+        }
         if flow.truncate {
             let by = TruncateBy { caller: flow.by.clone(), by_handle: false };
             let command = NsCommand::Truncate(ops::Truncate { ino, size: 0, now: self.now.wall, by });
@@ -369,7 +372,7 @@ impl Core {
         // An inode that is staged for a queued creation gets its ACLs with its name.
         let xattrs =
             if write && flow.staged_in.is_none() { short_summary(&self.state.ns, &attr) } else { None };
-        let was_taken_over = write && self.follows_other_writer(ino, flow.session);
+        let was_taken_over = write && flow.handle.is_reopen() && self.may_be_taken_over(ino);
         Ok(Opened { attr, grant, first, allowance, quotas, xattrs: xattrs.map(Box::new), was_taken_over })
     }
 

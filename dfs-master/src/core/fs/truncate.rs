@@ -179,6 +179,7 @@ impl Core {
         self.check_not_running(ino, client.session, !by_handle, false)?;
         self.coherence.end_grant_wait(ino, client.session, true);
         self.rewind_future_mtime(ino)?;
+        self.take_over(ino);
         if alone && !needs_zeroing {
             return self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller)).map(drop);
         }
@@ -224,7 +225,6 @@ impl Core {
     pub(crate) fn continue_truncation(
         &mut self,
         truncation: Truncation,
-        _: Option<Origin>,
         answer: &CommandResult,
         index: LogIndex,
     ) {

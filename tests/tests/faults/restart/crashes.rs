@@ -211,15 +211,15 @@ fn unanswered_calls_are_repeated_only_if_that_is_safe() {
 
 #[test]
 fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
-    let cluster = Cluster::production(&[]);
+    // A group would elect a new leader after its pause, which cannot know that the mapped page is still current.
+    let cluster = Cluster::up(&["--secure"]);
     let mount = Installed::mount(&cluster, "a", "supervise");
     let file = open(&mount.path("f"));
     let mapping = map(&file);
     file.sync_all().unwrap();
     mapping.store(0, &[7]);
-    let masters = ["master1", "master2", "master3"];
-    masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
-    // The successor's invalidation waits for the writeback of the dirty page, and that for a master.
+    cluster.send_signal("master", Signal::STOP);
+    // The successor's invalidation waits for the writeback of the dirty page, and that for the master.
     mount.crash();
     let tasks = format!("/proc/{}/task", mount.client());
     let is_stuck = |task: fs::DirEntry| {
@@ -232,7 +232,7 @@ fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
     // The writeback must outlast the time after which the calls of killed threads are interrupted.
     let has_exited = || !Path::new(&tasks).exists();
     let early_exit = clock::poll(Duration::from_secs(3), || Ok(has_exited().then_some(()))).unwrap();
-    masters.iter().for_each(|master| cluster.resume(master));
+    cluster.resume("master");
     until("exit of the killed client", has_exited);
 
     // An older kernel cannot resend the writeback, so it fails if the killed client had read it. On the latest ones, the kill
