@@ -207,7 +207,6 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss], crash_losses: &[CrashLoss
         Holder::Trash(path) => (None, Some(path_in_words(path))),
         Holder::Deleted | Holder::Unknown => (None, None),
     };
-    let range = |(from, to): &(u64, u64)| serde_json::json!({ "from": from, "to": to });
     let loss = |loss: &Loss| {
         serde_json::json!({
             "chunk": loss.chunk.chunk,
@@ -215,7 +214,10 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss], crash_losses: &[CrashLoss
             "written": loss.chunk.written,
             "coded": loss.chunk.lost_runs.is_some(),
             "conflict": loss.chunk.conflict,
-            "ranges": loss.ranges.iter().map(range).collect::<Vec<_>>(),
+            "ranges": loss.ranges.iter().map(|(from, to)| serde_json::json!({
+                "from": from,
+                "to": to,
+            })).collect::<Vec<_>>(),
             "replicas": loss.chunk.replicas,
         })
     };

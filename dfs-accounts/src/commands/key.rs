@@ -100,9 +100,16 @@ fn deliver(id: &str, key: &Key, hadoop: Option<TokenFile>, json: bool) -> anyhow
             .with_context(failed)?;
     }
     if json {
-        let mut report = report(id, key);
-        report["secret_access_key"] = key.secret.as_str().into();
-        return print_json(&report);
+        let (account, created, KeyScope { read_only, bucket }) =
+            (&key.owner.name, date(key.created), &key.scope);
+        return print_json(&json!({
+            "access_key_id": id,
+            "secret_access_key": key.secret,
+            "account": account,
+            "created": created,
+            "read_only": read_only,
+            "bucket": bucket,
+        }));
     }
     let lines = [("access key ID", id.to_owned()), ("secret access key", key.secret.clone())];
     let file = hadoop.map(|file| format!("{} (for {})", file.path.display(), file.services.join(", ")));
