@@ -151,10 +151,8 @@ impl Core {
         if let TruncateStep::Boundary { chunk, index, from, .. } = step
             && let Some(meta) = self.state.chunks.get(chunk)
         {
-            let checked = self.check_can_zero(chunk, &meta, from);
-            checked.inspect_err(|status| {
-                self.note_stall(client.caller, ChunkSlot { ino, index }, *status, None)
-            })?;
+            let (checked, slot) = (self.check_can_zero(chunk, &meta, from), ChunkSlot { ino, index });
+            checked.inspect_err(|status| self.note_stall(client.caller, slot, *status, None))?;
         }
         let needs_zeroing = matches!(step, TruncateStep::Boundary { .. });
         let command = match step {
