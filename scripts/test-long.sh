@@ -89,6 +89,7 @@ part_limits() {
 part_gateway() {
   scripts/test-gateway.sh long_webhdfs.py
   scripts/test-gateway.sh long_uploads.py
+  scripts/test-gateway.sh long_spark.py
 }
 part_kubernetes() { scripts/test-kubernetes.sh; }
 part_reexports() {

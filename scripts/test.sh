@@ -3,7 +3,7 @@
 # Usage: scripts/test.sh          the short run: the core crates' tests, 20 simulator seeds, and 25 tests of real clusters, most with faults
 #        scripts/test.sh rest     checks and lints; the other Rust tests; 180 more seeds; the POSIX suites, databases, the gateway, the
 #                                 CSI driver and compatibility
-#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, and load
+#        scripts/test.sh system   packages and the manual on machines that boot systemd, the file browser, and load
 #        scripts/test.sh long     the Rust tests that take a minute or more each; a part of scripts/test-long.sh
 #        scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
 #        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
@@ -79,8 +79,8 @@ quickstart() {
   return $code
 }
 hear_of_all() { for name in "${!beside[@]}"; do hear_of "$name"; done; }
-heavy_clients=(tests/gateway/test_{spark,browser*,status_page*}.py)
-heavy_clients=("${heavy_clients[@]##*/}")
+browser_tests=(tests/gateway/test_{browser*,status_page*}.py)
+browser_tests=("${browser_tests[@]##*/}")
 
 quick_tests() {
   local filter='default() & (not package(dfs-tests) | binary(faults) & test(/^sim::/))'
@@ -169,7 +169,7 @@ short_tests() {
   hear_of_all
   say "left out"
   echo "scripts/test.sh rest      lints, most tests with real processes, more seeds, the POSIX suites, databases, the gateway, the CSI driver"
-  echo "scripts/test.sh system    packages and the manual under systemd, Spark and the file browser"
+  echo "scripts/test.sh system    packages and the manual under systemd, and the file browser"
   echo "scripts/test-long.sh      the long runs before a release"
 }
 
@@ -191,14 +191,14 @@ rest_tests() {
   beside csi scripts/test-csi.sh
   # pytest runs one test at a time, so the S3 tests get the second processor.
   beside s3 scripts/test-gateway.sh "$root"/tests/gateway/test_s3*.py
-  stage gateway scripts/test-gateway.sh "${heavy_clients[@]/#/--ignore=}" --ignore-glob='test_s3*.py'
+  stage gateway scripts/test-gateway.sh "${browser_tests[@]/#/--ignore=}" --ignore-glob='test_s3*.py'
   hear_of_all
 }
 
 system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
-  beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
+  beside browser scripts/test-gateway.sh "${browser_tests[@]}"
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: it asserts that the link limits a stream, and not the processors.

@@ -41,7 +41,7 @@ def xattr(name, value=None, **params):
 
 
 def test_checksums_at_the_chunk_size(web, account):
-    """test_spark.py compares the checksums with those of Hadoop's classes."""
+    """long_spark.py compares the checksums with those of Hadoop's classes."""
 
     def checksum(size):
         with (account.home / "f").open("ab") as file:
