@@ -8,7 +8,6 @@
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems and act as other users"
 need_packages fuse3 acl attr curl procps openssl restic s3cmd s3fs strace unzip chromium firefox-esr fonts-dejavu-core python3-venv
 need_servers nginx-light caddy
-command -v java >/dev/null || need_packages default-jre-headless
 need_fuse
 
 venv=$root/target/tools/gateway
@@ -18,6 +17,11 @@ if ! cmp -s "$requirements" "$venv/installed"; then
   python3 -m venv "$venv"
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile --requirement "$requirements"
   cp "$requirements" "$venv/installed"
+fi
+# Only one long test needs Spark, which takes minutes to install.
+if [[ $* == *long_spark.py* ]]; then
+  command -v java >/dev/null || need_packages default-jre-headless
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile pyspark==4.3.0
 fi
 # Debian's rclone is years behind the one that users download.
 rclone=$root/target/tools/rclone
