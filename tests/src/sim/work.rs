@@ -124,7 +124,10 @@ impl Program {
                 Error::Io if self.soft || world.needs_removed_server() => true,
                 Error::Io if world.refused_for_removal.contains(&Node::Client(self.actor.client)) => true,
                 // A write in doubt is not repeated on servers that have lost their record of it.
-                Error::Io if matches!(call, "write" | "punch") && world.history.has_restarted_server() => {
+                Error::Io
+                    if matches!(call, "write" | "punch" | "journal step")
+                        && world.history.has_restarted_server() =>
+                {
                     true
                 }
                 Error::Io | Error::Stale => ended || world.may_have_lost(),
