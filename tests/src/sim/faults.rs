@@ -142,6 +142,7 @@ const KINDS: [Kind; 21] = [
 
 /// Two of the names that [`Fault::class`] returns.
 pub(super) const FAILED_SYNCS: &str = "failed syncs";
+pub(super) const RESTORED_DISK: &str = "restored disk";
 pub(super) const FULL_DISK: &str = "full disk";
 
 /// Longer than the simulated session lease.
@@ -324,7 +325,7 @@ impl Fault {
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",
             Fault::Slow(..) => "slow network",
             Fault::Group(fault) => fault.class(),
-            Fault::RestoreImage(..) => "restored disk",
+            Fault::RestoreImage(..) => RESTORED_DISK,
             Fault::TakeImage(..)
             | Fault::Start(_)
             | Fault::Resume(_)

@@ -20,7 +20,7 @@ use super::crowd::Crowd;
 use super::describe;
 use super::equal::Comparisons;
 use super::fabric::{Event, Fabric, Node, NodeEvent};
-use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, IoCrash, OUTAGE_US, Plan};
+use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, IoCrash, OUTAGE_US, Plan, RESTORED_DISK};
 use super::geometry::Geometry;
 use super::leases::Leases;
 use super::master::Master;
@@ -445,7 +445,9 @@ impl World {
     /// Returns whether a fault so far may have lost unsynced data.
     #[must_use]
     pub fn may_have_lost(&self) -> bool {
-        self.lossy_power_cut || self.faults.contains_key(FAILED_SYNCS)
+        // Beside full disks, a restored one can have had a chunk's only replica.
+        let is_alone = self.shape.small_disks && self.faults.contains_key(RESTORED_DISK);
+        self.lossy_power_cut || self.faults.contains_key(FAILED_SYNCS) || is_alone
     }
 
     /// Returns whether some chunk cannot be read or recovered without a server that the operator has removed.
