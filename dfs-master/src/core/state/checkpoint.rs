@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::chunks::{ChunkMeta, ChunkSlot, Chunks, MEMBERS_MAX, Members};
 use super::command::Origin;
+use super::durability::Entry;
 use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader};
 use super::storage::StorageReader;
@@ -64,7 +65,7 @@ const DATA_VERSIONS: u16 = 22;
 const LOG_MIRRORS: u16 = 23;
 /// The comparison of replicas, and its conflicts. Declared only once it has begun.
 const COMPARISON: u16 = 24;
-/// Unsynced growth, reported losses and restored servers. Declared only once their tracking has begun.
+/// Unsynced growth, reported losses, and what servers have kept. Declared only once their tracking has begun.
 const DURABILITY: u16 = 25;
 /// The quotas of staged inodes. Declared only once an inode was staged by a record of format 15.
 const RESERVATIONS: u16 = 26;
@@ -276,7 +277,11 @@ impl State {
         write_section(sink, DATA_VERSIONS, self.ns.keeps_data_versions.then_some(true))?;
         write_section(sink, LOG_MIRRORS, Some(self.servers.log_mirrors()).filter(|all| !all.is_empty()))?;
         write_section(sink, COMPARISON, self.comparison.entries())?;
-        write_section(sink, DURABILITY, self.durability.entries())?;
+        // Earlier releases cannot load these entries. Only a group records the format that its masters have reached.
+        let may_store = self.durability.has_begun && self.group.record_version >= 18;
+        let unreconciled = self.servers.iter().filter(|it| may_store && !it.reconciled).map(|it| it.num);
+        let kept = unreconciled.filter(|num| self.servers.same_kernel.contains(num));
+        write_section(sink, DURABILITY, self.durability.entries().chain(kept.map(Entry::SameKernel)))?;
         write_section(sink, RESERVATIONS, self.ns.reservations.iter())?;
         let salt = self.keeps_content_epochs.then_some(contents::Entry::Salt(self.content_salt));
         write_section(sink, CONTENT_EPOCHS, salt.iter().chain(&unwritten_epochs))?;
@@ -484,7 +489,10 @@ impl CheckpointDecoder {
             DATA_VERSIONS => each(section, bytes, |keeps| state.ns.keeps_data_versions = keeps),
             LOG_MIRRORS => each(section, bytes, |servers| state.servers.set_log_mirrors(servers)),
             COMPARISON => each(section, bytes, |entry| state.comparison.restore(entry)),
-            DURABILITY => each(section, bytes, |entry| state.durability.restore(entry)),
+            DURABILITY => each(section, bytes, |entry| match entry {
+                Entry::SameKernel(num) => _ = state.servers.same_kernel.insert(num),
+                entry => state.durability.restore(entry),
+            }),
             RESERVATIONS => each(section, bytes, |(ino, quotas)| state.ns.reservations.insert(ino, quotas)),
             CONTENT_EPOCHS => each(section, bytes, |entry| state.restore_contents(entry)),
             USERS => each(section, bytes, |(subject, rate)| {

@@ -81,6 +81,8 @@ pub(super) enum Entry {
     Outdated(Ino, SessionId),
     LostWrites(ChunkId, (u32, u32)),
     Older(ChunkId),
+    /// A server that is not reconciled, but has kept its files. The registry stores this.
+    SameKernel(ServerNum),
 }
 
 impl Durability {
@@ -192,7 +194,7 @@ impl Durability {
     pub(super) fn restore(&mut self, entry: Entry) {
         self.has_begun = true;
         match entry {
-            Entry::Begun => {}
+            Entry::Begun | Entry::SameKernel(_) => {}
             Entry::Unsynced(chunk, from) => _ = self.unsynced.insert(chunk.0, from),
             Entry::Loss(chunk, loss) => _ = self.losses.insert(chunk.0, loss),
             Entry::LostWrites(chunk, range) => _ = self.lost_writes.insert(chunk.0, range),

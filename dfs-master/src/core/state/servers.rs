@@ -86,9 +86,8 @@ pub struct Registry {
     changes: AddressChanges,
     /// An index of [`Server::draining`], which the scan needs for every replica.
     draining: BTreeSet<ServerNum>,
-    /// The servers that were reconciled, or first registered, under their current kernel. Checkpoints lack this, which at worst causes
-    /// a needless report of a loss.
-    same_kernel: BTreeSet<ServerNum>,
+    /// The servers that were reconciled, or first registered, under their current kernel.
+    pub(super) same_kernel: BTreeSet<ServerNum>,
     pub(super) maintained: BTreeMap<ServerNum, Maintenance>,
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
     pub(super) removed: BTreeMap<ServerNum, bool>,

@@ -964,6 +964,17 @@ fn content_state() -> (State, ChunkId) {
     (state, chunk)
 }
 
+#[test]
+fn checkpoint_of_format_18_names_the_unreconciled_servers_that_have_kept_their_files() {
+    let mut state = directory_state();
+    apply_all(&mut state, [Command::Durability(DurabilityCommand::Begin)]);
+    for (version, section) in [(17, "25 00"), (18, "25 000701")] {
+        state.group.record_version = version;
+        let lines = checkpoint_lines(&state);
+        assert_eq!(lines.lines().find(|line| line.starts_with("25 ")), Some(section));
+    }
+}
+
 /// Returns the blocks of a checkpoint, after checking that they load.
 fn checkpoint_lines(state: &State) -> String {
     let mut lines = String::new();
