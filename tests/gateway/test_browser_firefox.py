@@ -6,7 +6,7 @@ import shutil
 import pytest
 from harness import until
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException
+from selenium.common.exceptions import ElementClickInterceptedException, ElementNotInteractableException, StaleElementReferenceException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.wait import WebDriverWait
@@ -58,7 +58,9 @@ def firefox(tmp_path, monkeypatch):
 
 
 def test_everyday_work(gateway, account, firefox, tmp_path):
-    wait = WebDriverWait(firefox, 30, 0.05, [StaleElementReferenceException]).until
+    # Unlike Playwright, Selenium does not wait until an element is shown and uncovered.
+    not_yet = [StaleElementReferenceException, ElementNotInteractableException, ElementClickInterceptedException]
+    wait = WebDriverWait(firefox, 120, 0.05, not_yet).until
 
     def find(path):
         return wait(lambda _: firefox.find_element(By.XPATH, f"({path})[last()]"))
