@@ -126,6 +126,11 @@ impl SizeState {
         self.acked_end = 0;
     }
 
+    /// Forgets the acknowledged writes beyond `end`, unless a close or fsync may have confirmed them.
+    pub(super) fn drop_acked(&mut self, end: u64) {
+        self.acked_end = self.acked_end.min(end.max(self.drained));
+    }
+
     pub(super) fn take_attr(&mut self, attr: &Attr) {
         if attr.size_epoch > self.epoch {
             // An end from before the truncation would extend the file again, without data.

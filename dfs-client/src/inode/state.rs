@@ -270,9 +270,11 @@ impl State {
 
     /// Forgets the acknowledged writes behind a failed write by which the file has grown. Returns their range, which the servers still have.
     #[must_use]
-    pub(crate) fn drop_acked_growth(&mut self) -> Option<(u64, u64)> {
+    pub(crate) fn drop_acked_growth(&mut self, chunk: ChunkSize) -> Option<(u64, u64)> {
         let (size, end) = (self.size.failed_at()?, self.size.acknowledged());
-        self.size.truncate_to(size);
+        // The master takes the chunk in which a committed size ends for written, and would report it as lost if it has no replicas.
+        let last = self.sync.written().filter(|index| chunk.start_of(*index) < size).max();
+        self.size.drop_acked(size.min(last.map_or(0, |index| chunk.start_of(ChunkIndex(index.0 + 1)))));
         (size < end).then_some((size, end))
     }
 

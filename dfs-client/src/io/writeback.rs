@@ -138,7 +138,7 @@ impl<N: Net> Io<N> {
                     state.fail_batch(start, end);
                 }
             }
-            let Some(dropped) = state.drop_acked_growth() else {
+            let Some(dropped) = state.drop_acked_growth(self.session.facts().chunk_size) else {
                 return self.end_batch(inode, state, id, bytes);
             };
             dropped

@@ -58,7 +58,8 @@ async fn extension_hides_the_data_behind_a_failed_write() {
     net.fault(Op::Write, Fault::Refuse(Status::Invalid));
     put(&client, &file, second - 10, &pattern(20, 1)).await;
     assert!(client.fsync(&file, false).await.is_err());
-    assert_eq!(client.getattr(file.ino()).await.unwrap().size, second - 10);
+    // A size in the first chunk would tell the master that it has data.
+    assert_eq!(client.getattr(file.ino()).await.unwrap().size, 0);
     client.extend(&file, second + 10).await.unwrap();
     assert_eq!(get(&client, &file, second - 10, 20).await, [0; 20][..]);
 }
