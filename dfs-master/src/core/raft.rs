@@ -46,8 +46,6 @@ pub struct ReadyOut {
     /// persisted.
     pub install: Option<CheckpointOffer>,
     pub entries: Vec<LogEntry>,
-    /// The term or vote changed, or there are entries. A node with peers must sync before it reports the batch.
-    pub must_sync: bool,
 }
 
 /// Why a proposal was rejected. Nothing was appended.

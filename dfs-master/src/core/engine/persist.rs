@@ -47,7 +47,7 @@ impl Core {
     }
 
     fn persist(&mut self, ready: ReadyOut) {
-        let ReadyOut { number, hard_state, install, entries, must_sync: _ } = ready;
+        let ReadyOut { number, hard_state, install, entries } = ready;
         let engine = &mut self.engine;
         let alone = match planted!(UnsyncedWithLearner) {
             true => engine.raft.members().is_sole_voter(self.config.node),

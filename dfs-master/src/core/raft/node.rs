@@ -391,9 +391,7 @@ impl RaftNode {
                 out.hard_state = hard_state.or(out.hard_state);
                 out.entries.extend(entries);
             }
-            Some(_) | None => {
-                self.out.push_back(ReadyOut { number, hard_state, install, entries, must_sync: true });
-            }
+            Some(_) | None => self.out.push_back(ReadyOut { number, hard_state, install, entries }),
         }
         // A merged batch keeps all its numbers, or its first part would count as persisted with the batch before it.
         self.waiting.push_back(number);

@@ -32,7 +32,7 @@ fn sole_voter_wins_election_and_commits_command() {
     let out = node.ready().unwrap();
     assert_eq!(out.hard_state, Some(HardState { term: Term(1), vote: Some(ME), commit: LogIndex(0) }));
     assert_eq!((out.entries.len(), out.entries[0].kind), (1, EntryKind::Election));
-    assert!(out.must_sync && node.committed().is_empty());
+    assert!(node.committed().is_empty());
     node.on_persisted(out.number);
     assert_eq!(node.committed()[0].kind, EntryKind::Election);
     assert!(node.leads_safely());
