@@ -293,11 +293,14 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
     });
     let (offset, bytes) = (first * SECTOR_U64, len * SECTOR_U64);
     open.unflushed.store(true, Ordering::Relaxed);
+    let began_in = program.client.session();
     let mut done = program.client.punch(&open.handle, offset, bytes).await;
     if grows && done.is_ok() {
         done = program.client.extend(&open.handle, offset + bytes).await;
     }
-    let outcome = open.outcome_of(program, "punch", &done);
+    // Like a write-through, a punch is not repeated if its session ends while its zeros are on their way.
+    let session = if open.handle.is_stale() { open.session } else { began_in };
+    let outcome = open.judge(program, "punch", &done, Some(session));
     program.shared.act(|world| {
         world.operations += 1;
         // Zeros are not buffered.
