@@ -267,6 +267,10 @@ impl Rig {
         }
         self.nodes.wait_for_masters(VERIFIER)?;
         let readable = self.verify()?;
+        if !one_master {
+            // As the manual says. Otherwise, a hole that a later round punches into a reported range would give EIO.
+            self.nodes.dfs(VERIFIER, &["damaged", "--acknowledge"])?;
+        }
         if self.nodes.is_group() && !one_master {
             (0..MOUNTS).try_for_each(|client| self.collect_loss_reports(Who::Mount(client)))?;
         }
