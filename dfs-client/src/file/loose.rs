@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::meta::{GrantKind, OpenClaim};
+use dfs_proto::meta::OpenClaim;
 
 use crate::file::Files;
 use crate::net::Net;
@@ -13,7 +13,7 @@ use crate::net::Net;
 pub(super) type Loose = BTreeMap<(Ino, Handle), bool>;
 
 pub(crate) fn claim_without_grant(ino: Ino, handle: Handle, write: bool) -> OpenClaim {
-    OpenClaim { ino, handle, write, write_only: false, follows: false, grant: GrantKind::None }
+    OpenClaim { ino, handle, write, ..OpenClaim::default() }
 }
 
 impl<N: Net> Files<N> {

@@ -195,9 +195,8 @@ impl Client {
             ino,
             handle,
             write: true,
-            write_only: false,
-            follows: false,
             grant: GrantKind::Write,
+            ..OpenClaim::default()
         });
         let locate =
             MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };

@@ -193,9 +193,8 @@ impl Chaos {
             ino: file.ino,
             handle: Handle(file.handle),
             write: true,
-            write_only: false,
-            follows: false,
             grant: GrantKind::Write,
+            ..OpenClaim::default()
         });
         let opens = opens.collect();
         self.client = self.cluster.resume(self.client, opens);

@@ -18,9 +18,10 @@ pub struct Access {
 }
 
 /// A session's right to cache an inode's data, like an NFSv4 delegation.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]
 pub enum GrantKind {
     /// No caching. Reads and writes go to the servers, and each write commits the size and mtime before it returns.
+    #[default]
     None,
     /// Clean pages may be cached. Many sessions can hold this grant.
     Read,

@@ -96,7 +96,7 @@ pub struct ResumePart {
 }
 
 /// A file that a client had open when its connection broke.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OpenClaim {
     pub ino: Ino,
     pub handle: Handle,
@@ -106,6 +106,9 @@ pub struct OpenClaim {
     /// The handle has been a [follower](super::Follow), so another client may hold a write grant beside it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows: bool,
+    /// The client has set the file's mtime after its last write, so the master must keep that time if the client dies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_mtime: bool,
     /// The grant that the client held.
     pub grant: GrantKind,
 }

@@ -206,9 +206,9 @@ fn messages_for_shared_directories_and_files_match_their_fixture() {
                 ino,
                 handle,
                 write: false,
-                write_only: false,
                 follows: true,
                 grant: GrantKind::None,
+                ..OpenClaim::default()
             },
         ),
     ];

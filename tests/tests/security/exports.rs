@@ -157,9 +157,8 @@ fn resumed_session_claims_only_what_its_export_allows() {
                 ino,
                 handle: Handle(1),
                 write: true,
-                write_only: false,
-                follows: false,
                 grant: GrantKind::Write,
+                ..OpenClaim::default()
             }],
             locks: vec![LockClaim { ino, owner: 1, pid: 1, range: Range::ALL, kind: LockKind::Write }],
             ..resume(old.session.unwrap())

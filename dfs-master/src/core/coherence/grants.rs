@@ -194,7 +194,6 @@ impl Grants {
     }
 
     /// Returns whether the session has the inode open. With `write`, only opens for writing count.
-    #[must_use]
     pub(crate) fn is_open(&self, ino: Ino, session: SessionId, write: bool) -> bool {
         self.opens_of(ino).any(|open| open.session == session && (open.write || !write))
     }
@@ -205,13 +204,11 @@ impl Grants {
     }
 
     /// Returns whether the session has a handle of the inode that is not write-only.
-    #[must_use]
     pub(crate) fn is_open_to_read(&self, ino: Ino, session: SessionId) -> bool {
         self.opens_of(ino).any(|open| open.session == session && (open.read || !open.write))
     }
 
     /// Returns whether the handle is open for writing.
-    #[must_use]
     pub(crate) fn writes(&self, ino: Ino, session: SessionId, handle: Handle) -> bool {
         self.open_file(ino, session, handle).is_some_and(|open| open.write)
     }
@@ -223,7 +220,6 @@ impl Grants {
     }
 
     /// Returns the sessions that have the inode open or hold a grant on it.
-    #[must_use]
     pub(crate) fn sessions_of(&self, ino: Ino) -> BTreeSet<SessionId> {
         self.opens_of(ino)
             .map(|open| open.session)
@@ -232,13 +228,11 @@ impl Grants {
     }
 
     /// Returns the inodes that the session has open for writing. A closed file has no writes in flight.
-    #[must_use]
     pub(super) fn written_by(&self, session: SessionId) -> Vec<Ino> {
         self.inodes_of(session).into_iter().filter(|ino| self.is_open(*ino, session, true)).collect()
     }
 
     /// Returns whether an open would receive a stronger grant than the session holds.
-    #[must_use]
     pub(crate) fn would_upgrade(&self, ino: Ino, session: SessionId, write: bool) -> bool {
         self.best_for(ino, session, write) > self.held(ino, session).kind
     }
@@ -279,7 +273,6 @@ impl Grants {
     }
 
     /// Returns the number of the session's open handles. A file that is open twice counts twice.
-    #[must_use]
     pub(crate) fn open_files(&self, session: SessionId) -> u64 {
         self.handles.get(&session).copied().unwrap_or(0)
     }
@@ -290,24 +283,20 @@ impl Grants {
     }
 
     /// Returns whether any session has the inode open or waits for its grants.
-    #[must_use]
     pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
         self.opens_of(ino).next().is_some() || self.waiters_for(ino).next().is_some()
     }
 
     /// Returns whether any session has the inode open for writing.
-    #[must_use]
     pub(crate) fn is_written(&self, ino: Ino) -> bool {
         self.opens_of(ino).any(|open| open.write)
     }
 
-    #[must_use]
     pub(crate) fn is_open_by_other_writer(&self, ino: Ino, session: SessionId) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| inode.opened_by_others(session, true))
     }
 
     /// Returns whether another session runs the file as a program.
-    #[must_use]
     pub(crate) fn is_executed_by_other(&self, ino: Ino, session: SessionId) -> bool {
         self.opens_of(ino).any(|open| open.session != session && open.executes)
     }
@@ -344,7 +333,6 @@ impl Grants {
     }
 
     /// Returns the other session, if any, that has the inode open under a Write grant and may buffer writes.
-    #[must_use]
     pub(crate) fn buffering_writer(&self, ino: Ino, session: SessionId) -> Option<SessionId> {
         let writer = self.other_write_grant(ino, session)?.session;
         self.is_open(ino, writer, true).then_some(writer)
@@ -398,7 +386,6 @@ impl Grants {
     }
 
     /// Returns the session's grant on the inode, or [`NO_GRANT`].
-    #[must_use]
     pub(crate) fn held(&self, ino: Ino, session: SessionId) -> Grant {
         self.held_by(ino, session).map_or(NO_GRANT, |held| held.grant)
     }
@@ -408,7 +395,6 @@ impl Grants {
     ///
     /// After a failover, a Write grant can exist beside another session's reader (see [`Grants::claim`]). It is no conflict
     /// for its holder, which returns it only after its truncation has ended and would therefore wait for itself.
-    #[must_use]
     pub(super) fn conflicts(&self, ino: Ino, session: SessionId, write: bool) -> Vec<RecallOf> {
         let Some(inode) = self.inodes.get(&ino) else { return Vec::new() };
         let write = inode.writes(session, write);
@@ -507,10 +493,10 @@ impl Grants {
     /// Restores an open of a resuming session, and returns the grant that it keeps. Another session may have come first.
     /// If the claim `is_logged`, a Write grant stays despite other readers, which recall it before they read.
     pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim, is_logged: bool) -> Grant {
-        let OpenClaim { ino, handle, write, write_only, follows, grant: kind } = claim;
+        let OpenClaim { ino, handle, write, write_only, follows, keeps_mtime, grant: kind } = claim;
         let following = if follows && !write { Following::Yes } else { Following::No };
-        let access = Access { read: !write_only, write };
-        self.note_open(ino, handle, OpenFile::new(session, handle, access, following));
+        let open = OpenFile::new(session, handle, Access { read: !write_only, write }, following);
+        self.note_open(ino, handle, OpenFile { keeps_mtime, ..open });
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
@@ -556,7 +542,6 @@ impl Grants {
     }
 
     /// Returns the inodes that the session has open or holds a grant on.
-    #[must_use]
     pub(super) fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
         self.by_session.range(range).map(|(_, ino)| *ino).collect()
@@ -633,7 +618,7 @@ mod tests {
     const WRITE: Access = Access { read: true, write: true };
 
     fn claim(ino: Ino, handle: u64, write: bool, grant: GrantKind) -> OpenClaim {
-        OpenClaim { ino, handle: Handle(handle), write, write_only: false, follows: false, grant }
+        OpenClaim { ino, handle: Handle(handle), write, grant, ..OpenClaim::default() }
     }
 
     fn recall_all(grants: &mut Grants, session: SessionId, write: bool) -> usize {

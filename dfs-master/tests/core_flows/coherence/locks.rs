@@ -91,14 +91,8 @@ fn locks_end_with_their_session() {
 
 fn resume(cluster: &mut Cluster, client: Client, ino: Ino, locks: Vec<LockClaim>) -> Result<Client, Status> {
     let conn = cluster.connect(Role::Client);
-    let claim = OpenClaim {
-        ino,
-        handle: Handle(2),
-        write: false,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::Read,
-    };
+    let claim =
+        OpenClaim { ino, handle: Handle(2), write: false, grant: GrantKind::Read, ..OpenClaim::default() };
     let resume = ResumeSession { opens: vec![claim], locks, ..resume_of(client.session) };
     cluster.call(conn, &resume)?;
     Ok(Client { conn, ..client })
@@ -216,8 +210,15 @@ fn resume_in_parts_takes_effect_with_the_last_one() {
     let ino = shared(&mut cluster, a, b);
     let part = |handles: &[u64], byte: u64, has_previous, has_next| {
         let (write, write_only, follows, grant) = (false, false, false, GrantKind::Read);
-        let open =
-            |handle: &u64| OpenClaim { ino, handle: Handle(*handle), write, write_only, follows, grant };
+        let open = |handle: &u64| OpenClaim {
+            ino,
+            handle: Handle(*handle),
+            write,
+            write_only,
+            follows,
+            grant,
+            ..OpenClaim::default()
+        };
         ResumeSession {
             opens: handles.iter().map(open).collect(),
             locks: vec![LockClaim { range: Range { start: byte, end: byte }, ..claim(ino) }],

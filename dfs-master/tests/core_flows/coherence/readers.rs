@@ -77,8 +77,8 @@ fn write_only_client_is_not_called_back() {
         handle: Handle(1),
         write: true,
         write_only: true,
-        follows: false,
         grant: GrantKind::None,
+        ..OpenClaim::default()
     };
     let [writer, other] = [writer, other].map(|client| cluster.resume(client, vec![claim]));
     cluster.call(writer.conn, &write(&cluster, ino, 200)).unwrap();
@@ -109,14 +109,8 @@ fn unresponsive_reader_delays_once_and_still_gets_callbacks() {
     let req = cluster.send(writer.conn, &write(&cluster, ino, 200), rid + 1, rid + 1);
     assert!(cluster.take_reply(writer.conn, req).is_some());
     assert_eq!(sizes(&mut cluster, reader), [100, 200]);
-    let claim = OpenClaim {
-        ino,
-        handle: Handle(1),
-        write: false,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::None,
-    };
+    let claim =
+        OpenClaim { ino, handle: Handle(1), write: false, grant: GrantKind::None, ..OpenClaim::default() };
     let reader = cluster.resume(reader, vec![claim]);
     assert_eq!(sizes(&mut cluster, reader), [200], "its connection may have lost them");
 }

@@ -317,14 +317,8 @@ fn grants_are_reclaimed_before_conflicting_opens_after_a_restart() {
     // The writer has not resumed, so it may still hold its grant.
     assert_eq!(cluster.open(other, ino, 1, crate::cluster::RO).unwrap_err(), Status::Recalling);
     let conn = cluster.connect(Role::Client);
-    let claim = OpenClaim {
-        ino,
-        handle: Handle(5),
-        write: true,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::Write,
-    };
+    let claim =
+        OpenClaim { ino, handle: Handle(5), write: true, grant: GrantKind::Write, ..OpenClaim::default() };
     let resumed = cluster.call(conn, &resume(writer.session, vec![claim])).unwrap();
     assert_eq!(resumed.grants.len(), 1);
     assert_eq!(resumed.grants[0].1.kind, GrantKind::Write);

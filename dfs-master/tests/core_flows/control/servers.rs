@@ -487,9 +487,8 @@ fn missing_disk_blocks_only_chunks_that_may_be_on_it() {
         ino,
         handle: Handle(handle),
         write: true,
-        write_only: false,
-        follows: false,
         grant: GrantKind::None,
+        ..OpenClaim::default()
     };
     let client = cluster.resume(client, [(old.capability.ino, 1), (ino, 2)].map(claim).into());
     let request =

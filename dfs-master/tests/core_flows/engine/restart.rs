@@ -12,9 +12,8 @@ pub(crate) fn claim(location: &ChunkPlace) -> OpenClaim {
         ino: location.capability.ino,
         handle: Handle(1),
         write: true,
-        write_only: false,
-        follows: false,
         grant: GrantKind::Write,
+        ..OpenClaim::default()
     }
 }
 

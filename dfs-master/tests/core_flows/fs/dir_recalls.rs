@@ -61,14 +61,8 @@ fn request_for_a_staged_inode_waits_until_the_holder_has_resumed() {
     site.cluster.run(300);
     assert_eq!(site.status(conn, req), None, "the new leader does not know who staged the inode");
 
-    let open = OpenClaim {
-        ino,
-        handle: Handle(1),
-        write: true,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::Write,
-    };
+    let open =
+        OpenClaim { ino, handle: Handle(1), write: true, grant: GrantKind::Write, ..OpenClaim::default() };
     site.holder = site.cluster.resume(site.holder, vec![open]);
     // Changes wait for the leases of the previous leader.
     site.cluster.run(10_000);

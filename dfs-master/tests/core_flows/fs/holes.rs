@@ -215,9 +215,8 @@ fn drop_can_be_repeated_after_its_record_is_lost() {
         ino: attr.ino,
         handle: Handle(HANDLE),
         write: true,
-        write_only: false,
-        follows: false,
         grant: GrantKind::Write,
+        ..OpenClaim::default()
     };
     let client = cluster.resume(client, vec![claim]);
     cluster.run(2_000);

@@ -73,8 +73,7 @@ fn writer_can_truncate_beside_a_reader_that_resumed_late() {
     let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
     group.fail_over();
     let mut resume_with = |session, write, grant| {
-        let opens =
-            vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
+        let opens = vec![OpenClaim { ino, handle: Handle(1), write, grant, ..OpenClaim::default() }];
         let link = group.connect(group.leader(), Role::Client);
         let resume = ResumeSession { promises: false, opens, ..resume_of(session) };
         (link, group.call(link, &resume).unwrap().grants)
@@ -102,8 +101,7 @@ fn reader_that_resumed_late_locks_only_after_a_recall_of_the_write_grant() {
     let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
     group.fail_over();
     let mut resume_with = |session, write, grant| {
-        let opens =
-            vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, follows: false, grant }];
+        let opens = vec![OpenClaim { ino, handle: Handle(1), write, grant, ..OpenClaim::default() }];
         let link = group.connect(group.leader(), Role::Client);
         let resume = ResumeSession { opens, ..resume_of(session) };
         (link, group.call(link, &resume).unwrap())
@@ -165,14 +163,7 @@ fn running_program_excludes_writers_while_its_client_reconnects() {
     let write = Open { ino, handle: Handle(2), access: RW, truncate: false, creds: Creds::default() };
     assert_eq!(group.call(link, &write).err(), Some(Status::Recalling));
 
-    let opens = vec![OpenClaim {
-        ino,
-        handle,
-        write: false,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::None,
-    }];
+    let opens = vec![OpenClaim { ino, handle, write: false, grant: GrantKind::None, ..OpenClaim::default() }];
     let running = group.connect(group.leader(), Role::Client);
     group.call(running, &ResumeSession { opens, ..resume_of(runner) }).unwrap();
     assert_eq!(group.call(link, &write).err(), Some(Status::Busy));

@@ -234,9 +234,8 @@ fn new_leader_recalls_the_allowances_of_its_predecessor() {
             ino,
             handle: Handle(1),
             write: true,
-            write_only: false,
-            follows: false,
             grant: GrantKind::Write,
+            ..OpenClaim::default()
         };
         (site.cluster.resume(client, vec![claim]), ino)
     });

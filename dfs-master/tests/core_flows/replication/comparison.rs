@@ -440,14 +440,8 @@ fn cached_data_is_recalled_after_the_grace_period() {
     site.order(&ScrubNow { server: None }).unwrap();
     site.run(2);
     site.assert_serves([1, 2, 3].map(Some));
-    let claim = OpenClaim {
-        ino,
-        handle: Handle(1),
-        write: false,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::Read,
-    };
+    let claim =
+        OpenClaim { ino, handle: Handle(1), write: false, grant: GrantKind::Read, ..OpenClaim::default() };
     let client = site.cluster.resume(client, vec![claim]);
     site.run(1);
     assert!(site.cluster.notified.iter().any(|(conn, op, _)| (*conn, *op) == (client.conn, Op::Recall)));

@@ -43,9 +43,8 @@ fn open_file_outlives_its_name() {
         ino,
         handle: Handle(1),
         write: true,
-        write_only: false,
-        follows: false,
         grant: dfs_proto::meta::GrantKind::Write,
+        ..OpenClaim::default()
     };
     cluster.call(conn, &ResumeSession { opens: vec![claim], ..resume_of(client.session) }).unwrap();
     cluster.run(2_000);

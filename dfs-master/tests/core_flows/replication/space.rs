@@ -214,9 +214,8 @@ fn new_leader_waits_for_other_servers_before_it_reports_no_space() {
         ino: location.capability.ino,
         handle: Handle(1),
         write: true,
-        write_only: false,
-        follows: false,
         grant: GrantKind::Write,
+        ..OpenClaim::default()
     };
     let client = cluster.resume(client, vec![open]);
     cluster.run(1_100);

@@ -52,6 +52,10 @@ fn mtime_that_was_set_survives_its_client_unless_a_write_has_followed() {
     let cluster = Cluster::production(&[]);
     let mount = Installed::mount(&cluster, "a", "supervise");
     let past = std::time::UNIX_EPOCH + Duration::from_secs(1 << 30);
+    let inherited = synced_file(&mount, "inherited", 4 * MIB);
+    inherited.set_modified(past).and_then(|()| inherited.sync_all()).unwrap();
+    // The next leader learns of that time only from the client.
+    cluster.dev("kill", &[&cluster.leader()]);
     let [kept, written, reopened] =
         ["kept", "written", "reopened"].map(|name| synced_file(&mount, name, 4 * MIB));
     [&kept, &written, &reopened].iter().for_each(|file| file.set_modified(past).unwrap());
@@ -59,7 +63,7 @@ fn mtime_that_was_set_survives_its_client_unless_a_write_has_followed() {
     let reopened = open(&mount.path("reopened"));
     reopened.write_all_at(&vec![b'N'; 2 * MIB], 0).unwrap();
     write_and_crash(&mount, &written, 0);
-    for (name, is_changed) in [("kept", false), ("written", true), ("reopened", true)] {
+    for (name, is_changed) in [("inherited", false), ("kept", false), ("written", true), ("reopened", true)] {
         assert_eq!(fs::read(cluster.path(name)).unwrap().contains(&b'N'), is_changed, "{name}");
         assert_eq!(cluster.path(name).metadata().unwrap().modified().unwrap() != past, is_changed, "{name}");
     }

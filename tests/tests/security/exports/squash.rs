@@ -161,14 +161,7 @@ fn write_only_file_is_written_but_cannot_be_read() {
 
     // A claim does not turn the handle into a readable one.
     let (session, handle) = (client.session.take().unwrap(), Handle(unique()));
-    let claim = OpenClaim {
-        ino: file,
-        handle,
-        write: true,
-        write_only: false,
-        follows: false,
-        grant: GrantKind::None,
-    };
+    let claim = OpenClaim { ino: file, handle, write: true, grant: GrantKind::None, ..OpenClaim::default() };
     let mut resumed = Peer::master(&cluster, Role::Client, &credential);
     resumed.call(&ResumeSession { opens: vec![claim], ..resume(session) }).unwrap();
     resumed.session = Some(session);
