@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Ino, LogIndex, RequestId, SessionId, SizeEpoch, Term};
-use dfs_proto::meta::{Access, Grant, LockClaim};
+use dfs_proto::meta::{Access, Grant, LockClaim, SetTime};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
@@ -132,6 +132,9 @@ pub(crate) struct SavedInode {
     /// Abandoned writes may still take effect.
     pub(crate) abandoned: bool,
     pub(crate) locks: Vec<LockClaim>,
+    /// The mtime that was set after the last write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mtime: Option<SetTime>,
 }
 
 /// The visible size, the committed size, the epoch, and whether the master's next epoch may be lower.

@@ -28,7 +28,7 @@ impl<N: Net> Files<N> {
                 write: access.write,
                 write_only: !access.read,
                 follows: state.handles.has_followed(*handle),
-                keeps_mtime: state.attrs.has_set_mtime() && !state.attrs.need_commit(),
+                mtime: state.attrs.set_mtime,
                 grant: state.grant().kind,
             }));
             if !planted!(LockNotClaimed) {

@@ -33,8 +33,8 @@ pub(crate) struct AttrState {
     pub(super) as_of: LogIndex,
     /// The file was written since the master last set its mtime.
     pub(super) touched: bool,
-    /// This client has set the mtime, so the master would keep that after its death.
-    has_set_mtime: bool,
+    /// The mtime that this client has set. The master would keep it after the client's death, so a write must first commit a new one.
+    pub(crate) set_mtime: Option<SetTime>,
     /// An application created the file through this client and has not closed it. Only then may changes be deferred.
     pub(crate) newly_created: bool,
     /// Changes that wait for that close.
@@ -73,14 +73,9 @@ impl AttrState {
         self.drop_pending_mtime();
     }
 
-    /// Returns whether a new mtime must be committed before the file is written.
-    pub(crate) fn has_set_mtime(&self) -> bool {
-        self.has_set_mtime
-    }
-
     /// Records an mtime that was queued or applied.
     pub(crate) fn note_mtime(&mut self, mtime: Option<SetTime>) {
-        self.has_set_mtime = mtime.map_or(self.has_set_mtime, |mtime| mtime != SetTime::Now);
+        self.set_mtime = mtime.or(self.set_mtime).filter(|mtime| *mtime != SetTime::Now);
     }
 
     /// Cancels the mtime update that earlier writes asked for.

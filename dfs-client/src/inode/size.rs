@@ -4,9 +4,11 @@
 //! was written. Sizes and epochs come from the network, so no relation between them is asserted.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use dfs_proto::ids::SizeEpoch;
 use dfs_proto::meta::{Attr, ReadMap};
+use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use crate::handover::SavedSize;
 
@@ -17,6 +19,8 @@ pub(crate) struct SizeState {
     acked_end: u64,
     /// The acknowledged size when the write buffer was last clean. A close or fsync may have confirmed it.
     drained: u64,
+    /// The chunks in which acknowledged writes have extended the file since.
+    pub(super) grown: BTreeSet<ChunkIndex>,
     /// A write has failed here. The file ends at this offset, and later writes do not count until those in flight have ended.
     pub(super) failed_at: Option<u64>,
     /// The size that the master knows.
@@ -66,6 +70,7 @@ impl SizeState {
     /// Records that no write is buffered or in flight.
     pub(super) fn note_drained(&mut self) {
         self.drained = self.acknowledged();
+        self.grown.clear();
     }
 
     /// Lets commits include the acknowledged writes up to `end`, whatever is buffered before them.
@@ -126,9 +131,12 @@ impl SizeState {
         self.acked_end = 0;
     }
 
-    /// Forgets the acknowledged writes beyond `end`, unless a close or fsync may have confirmed them.
-    pub(super) fn drop_acked(&mut self, end: u64) {
-        self.acked_end = self.acked_end.min(end.max(self.drained));
+    /// Forgets the acknowledged writes beyond `size`. The file must not end in an unwritten chunk: the master would take that for
+    /// written, and could report it as lost.
+    pub(super) fn drop_acked(&mut self, size: u64, chunk: ChunkSize) {
+        let last = self.grown.range(..ChunkIndex(chunk.chunks_for(size))).next_back();
+        let end = last.map_or(0, |index| chunk.start_of(ChunkIndex(index.0 + 1)));
+        self.acked_end = self.acked_end.min(size.min(end).max(self.drained));
     }
 
     pub(super) fn take_attr(&mut self, attr: &Attr) {

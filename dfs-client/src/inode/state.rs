@@ -272,9 +272,7 @@ impl State {
     #[must_use]
     pub(crate) fn drop_acked_growth(&mut self, chunk: ChunkSize) -> Option<(u64, u64)> {
         let (size, end) = (self.size.failed_at()?, self.size.acknowledged());
-        // The master takes the chunk in which a committed size ends for written, and would report it as lost if it has no replicas.
-        let last = self.sync.written().filter(|index| chunk.start_of(*index) < size).max();
-        self.size.drop_acked(size.min(last.map_or(0, |index| chunk.start_of(ChunkIndex(index.0 + 1)))));
+        self.size.drop_acked(size, chunk);
         (size < end).then_some((size, end))
     }
 
@@ -312,6 +310,7 @@ impl State {
     fn note_acked_end(&mut self, place: &ChunkPlace, end: u64) {
         if end > self.size.committed() {
             self.sync.note_growth(place.index);
+            self.size.grown.insert(place.index);
         }
         self.size.note_acked(place.capability.size_epoch, end);
     }
@@ -468,11 +467,13 @@ impl State {
             abandoned: self.ops.has_abandoned(),
             // No append or merge is in progress, but the task that unlocks after the last one may not have run.
             locks: self.locks.claims(ino).filter(|claim| !claim.range.is_reserved()).collect(),
+            mtime: self.attrs.set_mtime,
         }
     }
 
     /// Adopts a predecessor's [`State::save`].
     pub(crate) fn restore(&mut self, saved: &SavedInode) {
+        self.attrs.note_mtime(saved.mtime);
         let size = self.size.restore(saved.size);
         self.granted =
             (saved.grant.kind != GrantKind::None).then(|| Granted::new(saved.grant, LogIndex(0), size));

@@ -60,12 +60,6 @@ impl SyncState {
         self.unsynced.values().copied().collect()
     }
 
-    /// Returns the slots that are known to have acknowledged writes. One can appear several times.
-    pub(super) fn written(&self) -> impl Iterator<Item = ChunkIndex> {
-        let synced = self.synced.keys().chain(self.unrecorded.keys());
-        self.unsynced.values().map(|chunk| chunk.index).chain(synced.copied())
-    }
-
     /// Returns whether the master has recorded an earlier sync of this chunk version.
     pub(crate) fn is_recorded(&self, chunk: &Unsynced) -> bool {
         self.synced.get(&chunk.index) == Some(&(chunk.chunk, chunk.since))

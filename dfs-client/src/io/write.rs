@@ -176,7 +176,7 @@ impl<N: Net> Io<N> {
         if !span.append && span.offset > state.visible_size() {
             state.errors.at_gap(&mut open.seen.lock())?;
         }
-        if state.attrs.has_set_mtime() {
+        if state.attrs.set_mtime.is_some() {
             return Ok(Buffered::Touch);
         }
         let must_admit = state.budget.is_limited() && !is_admitted;

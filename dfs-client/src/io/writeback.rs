@@ -324,7 +324,7 @@ impl<N: Net> Io<N> {
     /// Commits a new mtime if an application has set one. Call it before the file's data changes: the master keeps such a time if
     /// this client dies.
     pub(crate) async fn replace_set_mtime(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        if inode.lock().attrs.has_set_mtime() {
+        if inode.lock().attrs.set_mtime.is_some() {
             inode.lock().attrs.note_write();
             Box::pin(self.commit(inode, Extra::default(), until)).await?;
             inode.lock().attrs.note_mtime(Some(SetTime::Now));

@@ -106,9 +106,9 @@ pub struct OpenClaim {
     /// The handle has been a [follower](super::Follow), so another client may hold a write grant beside it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows: bool,
-    /// The client has set the file's mtime after its last write, so the master must keep that time if the client dies.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_mtime: bool,
+    /// The mtime that the client has set after its last write. If the file has that time, it keeps it when the client dies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtime: Option<super::SetTime>,
     /// The grant that the client held.
     pub grant: GrantKind,
 }

@@ -4,7 +4,7 @@
 //! (see `state::claims`) blocks them only until its cache lease has ended, and afterwards only the inodes it has claimed.
 
 use dfs_proto::ids::{Handle, Ino, SessionId, Term};
-use dfs_proto::meta::{GrantKind, OpenClaim, ResumeSession};
+use dfs_proto::meta::{GrantKind, OpenClaim, ResumeSession, SetTime};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -73,10 +73,11 @@ impl Core {
         let is_late = self.is_late(session, request.seen_term);
         for open in &request.opens {
             // An inode that the log lost with its tail can't be open.
-            if self.state.ns.getattr(open.ino).is_ok() {
+            if let Ok(attr) = self.state.ns.getattr(open.ino) {
+                let mtime = open.mtime.filter(|mtime| *mtime == SetTime::At(attr.mtime));
                 let is_claimed = self.state.claims.has(session, open.ino);
                 let grant = if is_late && !is_claimed { GrantKind::None } else { open.grant };
-                self.coherence.grants.claim(session, OpenClaim { grant, ..*open }, is_claimed);
+                self.coherence.grants.claim(session, OpenClaim { grant, mtime, ..*open }, is_claimed);
             }
         }
     }

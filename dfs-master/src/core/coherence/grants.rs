@@ -493,10 +493,10 @@ impl Grants {
     /// Restores an open of a resuming session, and returns the grant that it keeps. Another session may have come first.
     /// If the claim `is_logged`, a Write grant stays despite other readers, which recall it before they read.
     pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim, is_logged: bool) -> Grant {
-        let OpenClaim { ino, handle, write, write_only, follows, keeps_mtime, grant: kind } = claim;
+        let OpenClaim { ino, handle, write, write_only, follows, mtime, grant: kind } = claim;
         let following = if follows && !write { Following::Yes } else { Following::No };
         let open = OpenFile::new(session, handle, Access { read: !write_only, write }, following);
-        self.note_open(ino, handle, OpenFile { keeps_mtime, ..open });
+        self.note_open(ino, handle, OpenFile { keeps_mtime: mtime.is_some(), ..open });
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
@@ -537,7 +537,7 @@ impl Grants {
     /// Restores an open that is unknown, without a new grant.
     pub(super) fn claim_unknown(&mut self, session: SessionId, claim: OpenClaim) {
         if self.open_file(claim.ino, session, claim.handle).is_none() {
-            self.claim(session, OpenClaim { grant: GrantKind::None, ..claim }, false);
+            self.claim(session, OpenClaim { grant: GrantKind::None, mtime: None, ..claim }, false);
         }
     }
 

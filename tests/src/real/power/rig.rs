@@ -269,7 +269,10 @@ impl Rig {
         let readable = self.verify()?;
         if !one_master {
             // As the manual says. Otherwise, a hole that a later round punches into a reported range would give EIO.
-            self.nodes.dfs(VERIFIER, &["damaged", "--acknowledge"])?;
+            let acknowledge = || self.nodes.dfs(VERIFIER, &["damaged", "--acknowledge"]);
+            if clock::poll(USABLE_LIMIT, || Ok(acknowledge().ok()))?.is_none() {
+                acknowledge()?;
+            }
         }
         if self.nodes.is_group() && !one_master {
             (0..MOUNTS).try_for_each(|client| self.collect_loss_reports(Who::Mount(client)))?;
