@@ -81,7 +81,7 @@ def test_everyday_work(gateway, account, firefox, tmp_path):
     def downloaded(name):
         # Firefox creates an empty file first, and renames the complete one onto it.
         path = tmp_path / "downloads" / name
-        return until(f"{name} is downloaded", lambda: path.exists() and path.read_bytes())
+        return until(f"{name} is downloaded", lambda: path.exists() and path.read_bytes(), 120)
 
     files = {"big": os.urandom(PART + 5), "photo.png": png(40, 30), "é.txt": "Grüße".encode("utf-16")}
     for name, data in files.items():

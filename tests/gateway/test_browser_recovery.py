@@ -1,5 +1,7 @@
 """What the file browser says about recovery, and its actions on nested matches of a search."""
 
+import re
+
 from playwright.sync_api import expect
 from web_client import Web, create
 
@@ -21,7 +23,7 @@ def test_dialogs_say_who_can_restore(cluster, gateway, account, open_tab, tmp_pa
         assert "it is kept as an earlier version" in tab.dialog.inner_text()
         assert (f"{only} restore it." in tab.dialog.inner_text()) == (name == "theirs.txt")
         tab.confirm("Replace")
-        expect(tab.row(name)).to_contain_text("12")
+        expect(tab.row(name)).to_contain_text(re.compile(r"12\sB"))
     tab.act("theirs.txt", "Versions")
     expect(tab.dialog).to_contain_text(f"{only} see and restore")
     assert "no earlier versions" not in tab.dialog.inner_text()

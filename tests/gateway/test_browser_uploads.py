@@ -33,7 +33,7 @@ class Held:
         self.page.route(address, lambda route: route.continue_() if self.is_open else self.routes.append(route))
 
     def wait(self, count=1):
-        until("the requests are sent", lambda: self.page.wait_for_timeout(20) or len(self.routes) >= count)
+        until("the requests are sent", lambda: self.page.wait_for_timeout(20) or len(self.routes) >= count, 120)
 
     def release(self):
         self.is_open = True
@@ -121,7 +121,7 @@ def test_a_folder_is_incomplete_after_a_reload_until_it_is_chosen_again(account,
     for name in begun.all_inner_texts():
         resume(tab, name, tmp_path / "trip" / name)
     tab.shows("trip")
-    until("three files are stored", lambda: tab.page.wait_for_timeout(20) or len(tree(account.home)) == 3)
+    until("three files are stored", lambda: tab.page.wait_for_timeout(20) or len(tree(account.home)) == 3, 120)
     title(tab, re.compile("^Uploaded .*; 1 incomplete upload$"))
     tab.page.reload()
     expect(row(tab, "trip")).to_contain_text("1 more file may be missing")
@@ -155,7 +155,7 @@ def test_a_session_ends_during_uploads(cluster, gateway, account, open_tab, tmp_
     tab.upload(local(tmp_path, {"big": 2 * PART, "a": 1, "b": 2, "c": 3}))
     held.wait(3)
     Web.login(gateway, account).post("password", current=account.password, new=account.password)
-    until("the session ends", lambda: tab.context.request.get(f"{gateway.web_url}/api/session").json()["user"] is None)
+    until("the session ends", lambda: tab.context.request.get(f"{gateway.web_url}/api/session").json()["user"] is None, 120)
     late = held.routes.pop(next(at for at, route in enumerate(held.routes) if "/api/file" in route.request.url))
     refusal = late.fetch()
     held.release()

@@ -170,6 +170,7 @@ def test_phone_has_large_buttons_and_shows_the_expiry(gateway, account, open_tab
     tab.page.get_by_role("searchbox").fill("note")
     tab.keys("Enter")
     tab.row("note").get_by_role("checkbox").tap()
+    expect(tab.page.locator(".selection button")).to_have_count(9)
     boxes = [button.bounding_box() for button in tab.page.locator(".selection button").all()]
     assert len(boxes) == 9 and all(box["width"] >= 44 and box["x"] + box["width"] <= 360 for box in boxes)
     tab.link("Shared links")
