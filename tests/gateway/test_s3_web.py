@@ -91,6 +91,22 @@ def post(form, data=b"data", name="photo.png", **changes):
     return requests.post(form["url"], data=form["fields"] | changes, files={"file": (name, data)}, allow_redirects=False)
 
 
+def test_headers_keep_text_that_is_not_ascii(gateway, account):
+    bucket = Bucket(gateway, account)
+
+    def served(name, **parameters):
+        reply = requests.get(bucket.s3.generate_presigned_url("get_object", {"Bucket": "data", "Key": "page", **parameters}))
+        assert reply.status_code == 200, reply.text
+        return reply.headers[name].encode("latin-1").decode()
+
+    fields = {"x-amz-meta-k": "café", "Content-Disposition": "inline; filename=é", "success_action_redirect": "https://app.example.com/é"}
+    reply = post(bucket.s3.generate_presigned_post("data", "page", fields, [{name: value} for name, value in fields.items()]))
+    assert reply.status_code == 303, reply.text
+    assert (served("x-amz-meta-k"), served("Content-Disposition")) == ("café", "inline; filename=é")
+    assert served("Content-Disposition", ResponseContentDisposition="inline; filename=ü") == "inline; filename=ü"
+    assert served("Content-Disposition", ResponseContentType="text/html") == "attachment; filename=é"
+
+
 @pytest.mark.parametrize("signing", [{"signature_version": "s3"}, {}, {"region": "US"}])
 def test_form_uploads(gateway, account, signing):
     bucket = Bucket(gateway, account, **signing)

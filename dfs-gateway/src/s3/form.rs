@@ -207,7 +207,7 @@ fn headers_of(fields: &Fields) -> Result<HeaderMap> {
             || name == "content-md5"
             || CONTENT_HEADERS.iter().any(|known| known == name)
         {
-            let (Ok(header), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
+            let (Ok(header), Ok(value)) = (HeaderName::try_from(name), value.as_bytes().try_into()) else {
                 bail!(InvalidArgument, "the field {name:?} is not a valid header");
             };
             headers.insert(header, value);
@@ -228,8 +228,8 @@ fn respond(
         redirect.filter(|url| url.starts_with("https://") || url.starts_with("http://")).and_then(|url| {
             let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
             let (separator, etag) = (if url.contains('?') { '&' } else { '?' }, Encoding::URL.apply(etag));
-            HeaderValue::try_from(format!("{url}{separator}bucket={bucket}&key={key}&etag={etag}{fragment}"))
-                .ok()
+            let target = format!("{url}{separator}bucket={bucket}&key={key}&etag={etag}{fragment}");
+            HeaderValue::try_from(target.as_bytes()).ok()
         });
     let (path, mut response) = (format!("/{bucket}/{key}"), Response::new(s3s::Body::empty()));
     *response.status_mut() = match (&redirect, status.map(String::as_str)) {

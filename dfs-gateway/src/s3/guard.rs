@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header::AsHeaderName};
+use axum::http::{HeaderMap, HeaderName, header::AsHeaderName};
 use percent_encoding::percent_decode_str;
 
 use super::error::{Error, Result, bail, ensure, error};
@@ -240,7 +240,7 @@ fn move_to_headers(query: Query, headers: &mut HeaderMap, is_v2: bool) -> Result
         if !is_header {
             rest.0.push((name, value));
         } else if !is_placeholder && !SIGNATURE_PARAMETERS.contains(&lower.as_str()) {
-            let (Ok(name), Ok(value)) = (HeaderName::try_from(lower), HeaderValue::try_from(value)) else {
+            let (Ok(name), Ok(value)) = (HeaderName::try_from(lower), value.as_bytes().try_into()) else {
                 bail!(InvalidArgument, "the parameter {name:?} is not a valid header");
             };
             headers.entry(name).or_insert(value);

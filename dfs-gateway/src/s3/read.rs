@@ -119,7 +119,7 @@ async fn list_parts(
 }
 
 fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
-    if let Ok(value) = HeaderValue::try_from(value) {
+    if let Ok(value) = HeaderValue::try_from(value.into_bytes()) {
         headers.insert(name, value);
     }
 }
@@ -207,7 +207,7 @@ fn override_headers(call: &Call, headers: &mut HeaderMap) -> Result<()> {
         let wanted = parameter.strip_prefix("response-");
         if let Some(name) = CONTENT_HEADERS.into_iter().find(|name| Some(name.as_str()) == wanted) {
             let invalid = |_| error!(InvalidArgument, "the value of {parameter} is not valid in a header");
-            headers.insert(name, HeaderValue::try_from(value).map_err(invalid)?);
+            headers.insert(name, HeaderValue::try_from(value.as_bytes()).map_err(invalid)?);
         }
     }
     Ok(())

@@ -208,7 +208,7 @@ impl Headers {
             Some((HeaderName::try_from(format!("{METADATA_PREFIX}{name}")).ok()?, value))
         });
         for (name, value) in content.chain(metadata) {
-            if let Ok(value) = HeaderValue::try_from(value) {
+            if let Ok(value) = HeaderValue::try_from(value.as_bytes()) {
                 response.insert(name, value);
             }
         }
