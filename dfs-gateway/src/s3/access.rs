@@ -140,4 +140,10 @@ impl S3Access for Access {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         Ok(self.admit(context).await?)
     }
+
+    async fn get_object(&self, request: &mut s3s::S3Request<s3s::dto::GetObjectInput>) -> S3Result<()> {
+        // The gateway applies this parameter itself. s3s would refuse a file name that is not ASCII.
+        request.input.response_content_disposition = None;
+        Ok(())
+    }
 }

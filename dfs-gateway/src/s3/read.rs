@@ -118,8 +118,8 @@ async fn list_parts(
     })
 }
 
-fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
-    if let Ok(value) = HeaderValue::try_from(value.into_bytes()) {
+pub(super) fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: impl AsRef<[u8]>) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_ref()) {
         headers.insert(name, value);
     }
 }
@@ -180,7 +180,7 @@ async fn describe(
         && let Some(checksum) = part_checksum.as_ref().or((range == (0..len)).then_some(whole))
     {
         set(&mut headers, checksum.algorithm.header(), checksum.text());
-        set(&mut headers, "x-amz-checksum-type", whole.kind().as_str().to_owned());
+        set(&mut headers, "x-amz-checksum-type", whole.kind().as_str());
     }
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
