@@ -5,7 +5,7 @@ use std::ops::Range;
 use axum::body::Body;
 use axum::http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
-    EXPIRES, IntoHeaderName, LAST_MODIFIED,
+    EXPIRES, LAST_MODIFIED,
 };
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -19,7 +19,7 @@ use super::list::page_size;
 use super::multipart::part_number;
 use super::object::{Object, signed, timestamp};
 use super::parts::{self, PartInfo};
-use super::record::{CONTENT_HEADERS, Multipart};
+use super::record::{CONTENT_HEADERS, Multipart, set};
 use super::service::Call;
 use super::{lifecycle, public};
 use crate::conditions::{self, Outcome};
@@ -116,12 +116,6 @@ async fn list_parts(
         parts: Some(page),
         total_parts_count: Some(multipart.parts.into()),
     })
-}
-
-pub(super) fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: impl AsRef<[u8]>) {
-    if let Ok(value) = HeaderValue::from_bytes(value.as_ref()) {
-        headers.insert(name, value);
-    }
 }
 
 /// Returns the bytes to send and the headers of the response.

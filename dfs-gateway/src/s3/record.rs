@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_TYPE, EXPIRES,
 };
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header::IntoHeaderName};
 use dfs_client::fs::Metadata;
 use s3s::dto::ETag;
 use serde::{Deserialize, Serialize};
@@ -207,10 +207,16 @@ impl Headers {
         let metadata = self.metadata.iter().take(METADATA_MAX).filter_map(|(name, value)| {
             Some((HeaderName::try_from(format!("{METADATA_PREFIX}{name}")).ok()?, value))
         });
-        content.chain(metadata).for_each(|(name, value)| super::read::set(response, name, value));
+        content.chain(metadata).for_each(|(name, value)| set(response, name, value));
         if !self.tags.is_empty() {
             response.insert("x-amz-tagging-count", self.tags.len().into());
         }
+    }
+}
+
+pub(super) fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: impl AsRef<[u8]>) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_ref()) {
+        headers.insert(name, value);
     }
 }
 
